@@ -9,6 +9,8 @@
 
 mod actor;
 pub mod any;
+#[cfg(feature = "services")]
+mod client;
 pub mod code;
 pub mod convert;
 pub mod descriptors;

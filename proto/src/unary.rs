@@ -16,7 +16,13 @@ use crate::server::{HttpRequest, Method, MethodFuture, ResponseFuture, Server};
 
 /// Decodes a request and calls its method.
 type Handler = Box<dyn Fn(Request<Bytes>) -> MethodFuture<'static, BoxedMessage> + Send>;
-type BoxedMessage = Box<dyn EncodableMessage>;
+
+/// A message of any type.
+pub(crate) struct BoxedMessage(Box<dyn EncodableMessage>);
+
+pub(crate) fn boxed_message(message: impl Message + 'static) -> BoxedMessage {
+    BoxedMessage(Box::new(message))
+}
 
 /// Serves a unary method. This is the only part that is compiled once per method.
 pub(crate) fn serve<S, In, Out>(
@@ -37,7 +43,7 @@ where
             let message = In::decode(bytes).map_err(undecodable)?;
             let request = Request::from_parts(metadata, extensions, message);
             let response = method(&service, request).await?;
-            Ok(response.map(|message| Box::new(message) as BoxedMessage))
+            Ok(response.map(boxed_message))
         })
     });
     respond(server.grpc(UntypedCodec), handler, request)
@@ -47,8 +53,8 @@ fn respond(mut grpc: Grpc<UntypedCodec>, handler: Handler, request: HttpRequest)
     Box::pin(async move { Ok(grpc.unary(HandlerService(handler), request).await) })
 }
 
-/// The gRPC specification assigns `INTERNAL` to a request that cannot be parsed.
-fn undecodable(error: prost::DecodeError) -> Status {
+/// The gRPC specification assigns `INTERNAL` to a message that cannot be parsed.
+pub(crate) fn undecodable(error: prost::DecodeError) -> Status {
     Status::internal(error.to_string())
 }
 
@@ -63,8 +69,8 @@ impl UnaryService<Bytes> for HandlerService {
     }
 }
 
-/// An object-safe subset of [`Message`], for encoding responses.
-trait EncodableMessage: Send {
+/// An object-safe subset of [`Message`], for encoding.
+trait EncodableMessage: Send + Sync {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError>;
 }
 
@@ -74,9 +80,9 @@ impl<T: Message> EncodableMessage for T {
     }
 }
 
-/// A codec that passes requests through as bytes, and lets responses encode themselves.
+/// A codec that passes incoming messages through as bytes, and lets outgoing messages encode themselves.
 #[derive(Debug, Clone, Copy)]
-struct UntypedCodec;
+pub(crate) struct UntypedCodec;
 
 impl Codec for UntypedCodec {
     type Encode = BoxedMessage;
@@ -98,7 +104,7 @@ impl Encoder for UntypedCodec {
     type Error = Status;
 
     fn encode(&mut self, message: BoxedMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let encoded = message.encode_into(buffer);
+        let encoded = message.0.encode_into(buffer);
         encoded.map_err(|error| Status::internal(error.to_string()))
     }
 }
@@ -120,12 +126,27 @@ mod tests {
     use tonic::codegen::{Service as _, http};
 
     use super::*;
+    use crate::spire::logger::logger_client::LoggerClient;
     use crate::spire::logger::logger_server::{Logger, LoggerServer};
+    use crate::spire::logger::{GetLoggerRequest, ResetLogLevelRequest};
+    use crate::spire::types;
 
-    /// Responds to every request with `Unimplemented`.
+    const LEVELS: types::Logger = types::Logger {
+        current_level: 1,
+        launch_level: 2,
+    };
+
+    /// Implements only `ResetLogLevel`.
     struct Stub;
 
-    impl Logger for Stub {}
+    impl Logger for Stub {
+        async fn reset_log_level(
+            &self,
+            _: Request<ResetLogLevelRequest>,
+        ) -> Result<tonic::Response<types::Logger>, Status> {
+            Ok(tonic::Response::new(LEVELS))
+        }
+    }
 
     fn code_for(body: &str) -> Option<Code> {
         let mut server = LoggerServer::new(Stub).max_decoding_message_size(4);
@@ -135,6 +156,22 @@ mod tests {
             Poll::Ready(Ok(response)) => Some(Status::from_header_map(response.headers())?.code()),
             Poll::Pending => None,
         }
+    }
+
+    #[test]
+    fn a_client_receives_the_response_or_the_status_of_a_method() {
+        let mut client = LoggerClient::new(LoggerServer::new(Stub));
+        let mut context = Context::from_waker(Waker::noop());
+        let reset = client
+            .reset_log_level(ResetLogLevelRequest {})
+            .as_mut()
+            .poll(&mut context);
+        assert!(matches!(reset, Poll::Ready(Ok(response)) if *response.get_ref() == LEVELS));
+        let get = client
+            .get_logger(GetLoggerRequest {})
+            .as_mut()
+            .poll(&mut context);
+        assert!(matches!(get, Poll::Ready(Err(status)) if status.code() == Code::Unimplemented));
     }
 
     #[test]

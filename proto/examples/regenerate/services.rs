@@ -1,10 +1,11 @@
-//! Generates the gRPC services: clients with tonic's generator, and servers with our own.
+//! Generates the gRPC clients and servers.
 //!
-//! Our servers differ from tonic's in two ways, both of which save compile time and code size:
+//! They differ from tonic's in three ways, all of which save compile time and code size:
 //!
 //! - Traits use native `async fn`. The lifetime bounds added by `async_trait` would make the compiler re-check for
 //!   every method that the whole server is `Send` and `Sync`.
 //! - A server is only a routing table. Requests are handled by `src/server.rs` and `src/unary.rs`.
+//! - A client method only names its path and types. Calls are made by `src/client.rs`.
 
 use prost_build::{Comments, Method, Service, ServiceGenerator};
 
@@ -12,31 +13,18 @@ use prost_build::{Comments, Method, Service, ServiceGenerator};
 const WITH_SERVICES: &str = "#[cfg(feature = \"services\")]";
 
 pub struct Services {
-    clients: Box<dyn ServiceGenerator>,
     /// Whether trait methods have a default body that returns `Unimplemented`.
     default_stubs: bool,
 }
 
 impl Services {
     pub fn new(default_stubs: bool) -> Self {
-        let clients = tonic_prost_build::configure()
-            .build_server(false)
-            // Clients use channels from `runtime`, never tonic's connector.
-            .build_transport(false)
-            .client_mod_attribute(".", WITH_SERVICES)
-            .service_generator();
-        Self {
-            clients,
-            default_stubs,
-        }
+        Self { default_stubs }
     }
 
     fn server_module(&self, service: &Service) -> String {
         let name = &service.name;
-        let full_name = match service.package.as_str() {
-            "" => service.proto_name.clone(),
-            package => format!("{package}.{}", service.proto_name),
-        };
+        let full_name = full_name(service);
         let (mut methods, mut routes) = (String::new(), String::new());
         for method in &service.methods {
             methods += &self.trait_method(method);
@@ -100,10 +88,66 @@ impl Services {
 
 impl ServiceGenerator for Services {
     fn generate(&mut self, service: Service, code: &mut String) {
-        let server = self.server_module(&service);
-        self.clients.generate(service, code);
-        code.push_str(&server);
+        code.push_str(&client_module(&service));
+        code.push_str(&self.server_module(&service));
     }
+}
+
+fn full_name(service: &Service) -> String {
+    match service.package.as_str() {
+        "" => service.proto_name.clone(),
+        package => format!("{package}.{}", service.proto_name),
+    }
+}
+
+fn client_module(service: &Service) -> String {
+    let (name, full_name) = (&service.name, full_name(service));
+    let methods = service.methods.iter();
+    let methods: String = methods
+        .map(|method| client_method(&full_name, method))
+        .collect();
+    let module = snake_case(name);
+    format!(
+        "/// Generated client implementation.
+        {WITH_SERVICES}
+        pub mod {module}_client {{
+            crate::client::define_client!({name}Client);
+            impl<T: crate::client::Transport> {name}Client<T> {{ {methods} }}
+        }}
+        "
+    )
+}
+
+fn client_method(service: &str, method: &Method) -> String {
+    let (input, mut output) = (
+        type_path(&method.input_type),
+        type_path(&method.output_type),
+    );
+    let (request, convert) = match method.client_streaming {
+        true => (
+            format!("IntoStreamingRequest<Message = {input}>"),
+            "into_streaming_request",
+        ),
+        false => (format!("IntoRequest<{input}>"), "into_request"),
+    };
+    if method.server_streaming {
+        output = format!("tonic::Streaming<{output}>");
+    }
+    let call = match (method.client_streaming, method.server_streaming) {
+        (false, false) => "unary",
+        (false, true) => "server_streaming",
+        (true, false) => "client_streaming",
+        (true, true) => "streaming",
+    };
+    let (name, docs) = (&method.name, docs(&method.comments));
+    let path = format!("/{service}/{}", method.proto_name);
+    format!(
+        "{docs}
+        pub fn {name}(&mut self, request: impl tonic::{request}) -> crate::client::Call<'_, {output}> {{
+            crate::client::{call}(&mut self.0, {path:?}, request.{convert}())
+        }}
+        "
+    )
 }
 
 /// Returns the match arm that routes requests to `method`.
@@ -120,7 +164,7 @@ fn route(service: &str, method: &Method) -> String {
     )
 }
 
-/// Returns the path of a message as seen from the server's module, which is one level below the package.
+/// Returns the path of a message as seen from a service's module, which is one level below the package.
 fn type_path(in_package: &str) -> String {
     if in_package == "()" || in_package.starts_with("::") || in_package.starts_with("crate::") {
         in_package.to_owned()
@@ -139,7 +183,7 @@ fn docs(comments: &Comments) -> String {
     text
 }
 
-/// Names modules as tonic does, so that a server's module matches its client's.
+/// Names modules as tonic does.
 fn snake_case(camel_case: &str) -> String {
     let mut name = String::new();
     for letter in camel_case.chars() {

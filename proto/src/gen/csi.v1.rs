@@ -52,152 +52,40 @@ pub struct NodeGetInfoResponse {
     #[prost(string, tag = "1")]
     pub node_id: ::prost::alloc::string::String,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod identity_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct IdentityClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> IdentityClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> IdentityClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            IdentityClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn get_plugin_info(
+    crate::client::define_client!(IdentityClient);
+    impl<T: crate::client::Transport> IdentityClient<T> {
+        pub fn get_plugin_info(
             &mut self,
             request: impl tonic::IntoRequest<super::GetPluginInfoRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetPluginInfoResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetPluginInfoResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/csi.v1.Identity/GetPluginInfo",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("csi.v1.Identity", "GetPluginInfo"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_plugin_capabilities(
+        pub fn get_plugin_capabilities(
             &mut self,
             request: impl tonic::IntoRequest<super::GetPluginCapabilitiesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetPluginCapabilitiesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetPluginCapabilitiesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/csi.v1.Identity/GetPluginCapabilities",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("csi.v1.Identity", "GetPluginCapabilities"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn probe(
+        pub fn probe(
             &mut self,
             request: impl tonic::IntoRequest<super::ProbeRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/csi.v1.Identity/Probe");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("csi.v1.Identity", "Probe"));
-            self.inner.unary(req, path, codec).await
+        ) -> crate::client::Call<'_, super::ProbeResponse> {
+            crate::client::unary(
+                &mut self.0,
+                "/csi.v1.Identity/Probe",
+                request.into_request(),
+            )
         }
     }
 }
@@ -263,179 +151,50 @@ pub mod identity_server {
         }
     }
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod node_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct NodeClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> NodeClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> NodeClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            NodeClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn node_publish_volume(
+    crate::client::define_client!(NodeClient);
+    impl<T: crate::client::Transport> NodeClient<T> {
+        pub fn node_publish_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::NodePublishVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::NodePublishVolumeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::NodePublishVolumeResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/csi.v1.Node/NodePublishVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("csi.v1.Node", "NodePublishVolume"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn node_unpublish_volume(
+        pub fn node_unpublish_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::NodeUnpublishVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::NodeUnpublishVolumeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::NodeUnpublishVolumeResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/csi.v1.Node/NodeUnpublishVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("csi.v1.Node", "NodeUnpublishVolume"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn node_get_capabilities(
+        pub fn node_get_capabilities(
             &mut self,
             request: impl tonic::IntoRequest<super::NodeGetCapabilitiesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::NodeGetCapabilitiesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::NodeGetCapabilitiesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/csi.v1.Node/NodeGetCapabilities",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("csi.v1.Node", "NodeGetCapabilities"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn node_get_info(
+        pub fn node_get_info(
             &mut self,
             request: impl tonic::IntoRequest<super::NodeGetInfoRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::NodeGetInfoResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/csi.v1.Node/NodeGetInfo");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("csi.v1.Node", "NodeGetInfo"));
-            self.inner.unary(req, path, codec).await
+        ) -> crate::client::Call<'_, super::NodeGetInfoResponse> {
+            crate::client::unary(
+                &mut self.0,
+                "/csi.v1.Node/NodeGetInfo",
+                request.into_request(),
+            )
         }
     }
 }

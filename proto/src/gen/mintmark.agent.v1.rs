@@ -356,257 +356,86 @@ pub struct IssueJwtResponse {
     #[prost(int64, tag = "4")]
     pub issued_at_ms: i64,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod agent_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct AgentClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> AgentClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> AgentClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            AgentClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
+    crate::client::define_client!(AgentClient);
+    impl<T: crate::client::Transport> AgentClient<T> {
         /// Returns the signed statement of the trust domain's current authorities, which a joining agent verifies with its
         /// pin.
-        pub async fn get_statement(
+        pub fn get_statement(
             &mut self,
             request: impl tonic::IntoRequest<super::GetStatementRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetStatementResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetStatementResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.agent.v1.Agent/GetStatement",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "GetStatement"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns a nonce for Resume, bound to the current TLS session.
-        pub async fn get_resume_nonce(
+        pub fn get_resume_nonce(
             &mut self,
             request: impl tonic::IntoRequest<super::GetResumeNonceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetResumeNonceResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetResumeNonceResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.agent.v1.Agent/GetResumeNonce",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "GetResumeNonce"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Authenticates an agent whose SVID has expired, by proof of possession of its last accepted key.
-        pub async fn resume(
+        pub fn resume(
             &mut self,
             request: impl tonic::IntoRequest<super::ResumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResumeResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ResumeResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.agent.v1.Agent/Resume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "Resume"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Streams everything that the agent is authorized to serve, as changes are committed.
-        pub async fn sync(
+        pub fn sync(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AgentMessage>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::ServerMessage>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, tonic::Streaming<super::ServerMessage>> {
+            crate::client::streaming(
+                &mut self.0,
                 "/mintmark.agent.v1.Agent/Sync",
-            );
-            let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "Sync"));
-            self.inner.streaming(req, path, codec).await
+                request.into_streaming_request(),
+            )
         }
-        pub async fn issue_x509(
+        pub fn issue_x509(
             &mut self,
             request: impl tonic::IntoRequest<super::IssueX509Request>,
-        ) -> std::result::Result<
-            tonic::Response<super::IssueX509Response>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::IssueX509Response> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.agent.v1.Agent/IssueX509",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "IssueX509"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn issue_jwt(
+        pub fn issue_jwt(
             &mut self,
             request: impl tonic::IntoRequest<super::IssueJwtRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::IssueJwtResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::IssueJwtResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.agent.v1.Agent/IssueJwt",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "IssueJwt"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns an audit log inclusion proof for an SVID that was issued to the calling agent.
-        pub async fn prove_issuance(
+        pub fn prove_issuance(
             &mut self,
             request: impl tonic::IntoRequest<super::ProveIssuanceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ProveIssuanceResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ProveIssuanceResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.agent.v1.Agent/ProveIssuance",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "ProveIssuance"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

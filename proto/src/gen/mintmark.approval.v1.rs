@@ -528,423 +528,150 @@ pub struct NewHolders {
     #[prost(int64, tag = "2")]
     pub since_ms: i64,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod approvals_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct ApprovalsClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> ApprovalsClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ApprovalsClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ApprovalsClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
+    crate::client::define_client!(ApprovalsClient);
+    impl<T: crate::client::Transport> ApprovalsClient<T> {
         /// Returns the approval rule for critical actions.
-        pub async fn get_rule(
+        pub fn get_rule(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRuleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetRuleResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetRuleResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/GetRule",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.approval.v1.Approvals", "GetRule"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn change_rule(
+        pub fn change_rule(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeRuleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeRuleResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ChangeRuleResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/ChangeRule",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.approval.v1.Approvals", "ChangeRule"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists the requests visible to the caller: either all requests or only its own.
-        pub async fn list_requests(
+        pub fn list_requests(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequestsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListRequestsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListRequestsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/ListRequests",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.approval.v1.Approvals", "ListRequests"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_request(
+        pub fn get_request(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRequestRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetRequestResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetRequestResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/GetRequest",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.approval.v1.Approvals", "GetRequest"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Reports why pending requests cannot succeed. It runs them against a copy of the state, so do not poll it.
-        pub async fn check_requests(
+        pub fn check_requests(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckRequestsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CheckRequestsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CheckRequestsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/CheckRequests",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.approval.v1.Approvals", "CheckRequests"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Records a user's approval. The last required approval executes the action.
-        pub async fn approve(
+        pub fn approve(
             &mut self,
             request: impl tonic::IntoRequest<super::ApproveRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ApproveResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ApproveResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/Approve",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.approval.v1.Approvals", "Approve"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Denies a request, or withdraws the caller's own.
-        pub async fn deny(
+        pub fn deny(
             &mut self,
             request: impl tonic::IntoRequest<super::DenyRequest>,
-        ) -> std::result::Result<tonic::Response<super::DenyResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::DenyResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/Deny",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.approval.v1.Approvals", "Deny"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Requests a temporary role for the caller.
-        pub async fn elevate(
+        pub fn elevate(
             &mut self,
             request: impl tonic::IntoRequest<super::ElevateRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ElevateResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ElevateResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/Elevate",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.approval.v1.Approvals", "Elevate"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Registers an additional authenticator for the caller.
-        pub async fn add_authenticator(
+        pub fn add_authenticator(
             &mut self,
             request: impl tonic::IntoRequest<super::AddAuthenticatorRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AddAuthenticatorResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::AddAuthenticatorResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/AddAuthenticator",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.approval.v1.Approvals", "AddAuthenticator"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists the authenticators visible to the caller: either all authenticators or only its own.
-        pub async fn list_authenticators(
+        pub fn list_authenticators(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAuthenticatorsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListAuthenticatorsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListAuthenticatorsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/ListAuthenticators",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "mintmark.approval.v1.Approvals",
-                        "ListAuthenticators",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Revokes an authenticator. Its approvals become invalid, and it cannot be registered again.
-        pub async fn withdraw_authenticator(
+        pub fn withdraw_authenticator(
             &mut self,
             request: impl tonic::IntoRequest<super::WithdrawAuthenticatorRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::WithdrawAuthenticatorResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::WithdrawAuthenticatorResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/WithdrawAuthenticator",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "mintmark.approval.v1.Approvals",
-                        "WithdrawAuthenticator",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns the site policy, which imposes additional conditions.
-        pub async fn get_policy(
+        pub fn get_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::GetPolicyRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetPolicyResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetPolicyResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/GetPolicy",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.approval.v1.Approvals", "GetPolicy"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn change_policy(
+        pub fn change_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangePolicyRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangePolicyResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ChangePolicyResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.approval.v1.Approvals/ChangePolicy",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.approval.v1.Approvals", "ChangePolicy"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

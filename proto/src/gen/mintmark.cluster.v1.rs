@@ -1242,781 +1242,303 @@ impl AgentState {
         }
     }
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod cluster_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct ClusterClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> ClusterClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ClusterClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ClusterClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn join(
+    crate::client::define_client!(ClusterClient);
+    impl<T: crate::client::Transport> ClusterClient<T> {
+        pub fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
-        ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::JoinResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/Join",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "Join"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn create_server_token(
+        pub fn create_server_token(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateServerTokenRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateServerTokenResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CreateServerTokenResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/CreateServerToken",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "CreateServerToken"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists unexpired agent and server join tokens, ordered by hash. Never returns the tokens themselves.
-        pub async fn list_join_tokens(
+        pub fn list_join_tokens(
             &mut self,
             request: impl tonic::IntoRequest<super::ListJoinTokensRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListJoinTokensResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListJoinTokensResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ListJoinTokens",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ListJoinTokens"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Revokes an unused join token. Requires format 7.
-        pub async fn revoke_join_token(
+        pub fn revoke_join_token(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeJoinTokenRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RevokeJoinTokenResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RevokeJoinTokenResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/RevokeJoinToken",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "RevokeJoinToken"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Permanently removes a server, whether it is running or lost.
-        pub async fn remove_server(
+        pub fn remove_server(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveServerRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RemoveServerResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RemoveServerResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/RemoveServer",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "RemoveServer"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_status(
+        pub fn get_status(
             &mut self,
             request: impl tonic::IntoRequest<super::GetStatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::Status>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::Status> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/GetStatus",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "GetStatus"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn list_authorities(
+        pub fn list_authorities(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAuthoritiesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListAuthoritiesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListAuthoritiesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ListAuthorities",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ListAuthorities"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Prepares a new authority immediately. The usual conditions for activation still apply.
-        pub async fn prepare_authority(
+        pub fn prepare_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::PrepareAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PrepareAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::PrepareAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/PrepareAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "PrepareAuthority"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Marks an authority as compromised. It stops signing, and the SVIDs that it signed are renewed.
-        pub async fn taint_authority(
+        pub fn taint_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::TaintAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TaintAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::TaintAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/TaintAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "TaintAuthority"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Removes a tainted, superseded authority from the bundle, so that the SVIDs it signed no longer verify.
-        pub async fn revoke_authority(
+        pub fn revoke_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RevokeAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RevokeAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/RevokeAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "RevokeAuthority"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Starts a cluster job that replaces the authorities of the given kinds and everything that they signed. Repeating
         /// the call has no effect while the job is running, and resumes the job if it is paused.
-        pub async fn replace_authorities(
+        pub fn replace_authorities(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplaceAuthoritiesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReplaceAuthoritiesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ReplaceAuthoritiesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ReplaceAuthorities",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ReplaceAuthorities"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn control_replacement(
+        pub fn control_replacement(
             &mut self,
             request: impl tonic::IntoRequest<super::ControlReplacementRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ControlReplacementResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ControlReplacementResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ControlReplacement",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ControlReplacement"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn explain_entries(
+        pub fn explain_entries(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainEntriesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ExplainEntriesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ExplainEntriesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ExplainEntries",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ExplainEntries"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// A dry run of the batch methods of SPIRE's Entry service. It changes nothing, and records no audit event.
-        pub async fn check_entries(
+        pub fn check_entries(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckEntriesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CheckEntriesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CheckEntriesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/CheckEntries",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "CheckEntries"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Reports who can obtain an identity or a secret, and by which paths.
-        pub async fn explain_access(
+        pub fn explain_access(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainAccessRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ExplainAccessResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ExplainAccessResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ExplainAccess",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "ExplainAccess"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns the host of each agent, and when a server last saw the agent.
-        pub async fn locate_agents(
+        pub fn locate_agents(
             &mut self,
             request: impl tonic::IntoRequest<super::LocateAgentsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::LocateAgentsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::LocateAgentsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/LocateAgents",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "LocateAgents"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists the entries that contain all the given words, ordered by SPIFFE ID.
-        pub async fn find_entries(
+        pub fn find_entries(
             &mut self,
             request: impl tonic::IntoRequest<super::FindEntriesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FindEntriesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::FindEntriesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/FindEntries",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "FindEntries"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists the agents that match all the given words, ordered by SPIFFE ID, with their connection state.
-        pub async fn find_agents(
+        pub fn find_agents(
             &mut self,
             request: impl tonic::IntoRequest<super::FindAgentsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FindAgentsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::FindAgentsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/FindAgents",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "FindAgents"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns the number of SVIDs issued in each of a series of consecutive intervals.
-        pub async fn count_issuances(
+        pub fn count_issuances(
             &mut self,
             request: impl tonic::IntoRequest<super::CountIssuancesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CountIssuancesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CountIssuancesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/CountIssuances",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "CountIssuances"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists the entries and join tokens that expire next, and agent SVIDs that are overdue for renewal.
-        pub async fn list_expiring(
+        pub fn list_expiring(
             &mut self,
             request: impl tonic::IntoRequest<super::ListExpiringRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListExpiringResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListExpiringResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ListExpiring",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "ListExpiring"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Activates the newest format that all servers support now, rather than one day after the last server was upgraded.
         /// Afterwards, older builds cannot join or start.
-        pub async fn finish_upgrade(
+        pub fn finish_upgrade(
             &mut self,
             request: impl tonic::IntoRequest<super::FinishUpgradeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FinishUpgradeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::FinishUpgradeResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/FinishUpgrade",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "FinishUpgrade"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Updates the specified cluster-wide settings, and leaves the others unchanged.
-        pub async fn change_settings(
+        pub fn change_settings(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeSettingsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeSettingsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ChangeSettingsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ChangeSettings",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ChangeSettings"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Updates the audit log's witnesses, and the behavior when too few of them cosign.
-        pub async fn change_witnesses(
+        pub fn change_witnesses(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeWitnessesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeWitnessesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ChangeWitnessesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ChangeWitnesses",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ChangeWitnesses"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Requests that every server reseal its vault. GetStatus reports the progress. Requires format 7.
-        pub async fn migrate_kek(
+        pub fn migrate_kek(
             &mut self,
             request: impl tonic::IntoRequest<super::MigrateKekRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::MigrateKekResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::MigrateKekResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/MigrateKek",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "MigrateKek"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Streams a backup of the whole cluster, including its keys, encrypted to the recipients.
-        pub async fn create_backup(
+        pub fn create_backup(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateBackupRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::BackupChunk>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, tonic::Streaming<super::BackupChunk>> {
+            crate::client::server_streaming(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/CreateBackup",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "CreateBackup"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Continues from the current state, even though agents have observed a later state.
-        pub async fn confirm_restore(
+        pub fn confirm_restore(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmRestoreRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConfirmRestoreResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ConfirmRestoreResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/ConfirmRestore",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ConfirmRestore"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns the response that ConfirmRestore would return on the admin socket, without changing anything.
-        pub async fn preview_restore(
+        pub fn preview_restore(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmRestoreRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConfirmRestoreResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ConfirmRestoreResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.cluster.v1.Cluster/PreviewRestore",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "PreviewRestore"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

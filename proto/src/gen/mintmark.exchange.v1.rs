@@ -208,269 +208,85 @@ impl TokenPlatform {
         }
     }
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod exchange_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct ExchangeClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> ExchangeClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ExchangeClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ExchangeClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
+    crate::client::define_client!(ExchangeClient);
+    impl<T: crate::client::Transport> ExchangeClient<T> {
         /// Issues an SVID in exchange for a token from a registered issuer. Each token can be used once.
-        pub async fn exchange_token(
+        pub fn exchange_token(
             &mut self,
             request: impl tonic::IntoRequest<super::ExchangeTokenRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ExchangeTokenResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ExchangeTokenResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.exchange.v1.Exchange/ExchangeToken",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.exchange.v1.Exchange", "ExchangeToken"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Adds an issuer, or replaces the issuer of the same name.
-        pub async fn put_issuer(
+        pub fn put_issuer(
             &mut self,
             request: impl tonic::IntoRequest<super::PutIssuerRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutIssuerResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::PutIssuerResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.exchange.v1.Exchange/PutIssuer",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.exchange.v1.Exchange", "PutIssuer"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn remove_issuer(
+        pub fn remove_issuer(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveIssuerRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RemoveIssuerResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RemoveIssuerResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.exchange.v1.Exchange/RemoveIssuer",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.exchange.v1.Exchange", "RemoveIssuer"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn list_issuers(
+        pub fn list_issuers(
             &mut self,
             request: impl tonic::IntoRequest<super::ListIssuersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListIssuersResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListIssuersResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.exchange.v1.Exchange/ListIssuers",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.exchange.v1.Exchange", "ListIssuers"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Allows a workload to obtain tokens on behalf of the caller, who must be a user. Repeating the call updates the
         /// expiry.
-        pub async fn create_delegation(
+        pub fn create_delegation(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateDelegationRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateDelegationResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CreateDelegationResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.exchange.v1.Exchange/CreateDelegation",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.exchange.v1.Exchange", "CreateDelegation"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists the caller's delegations.
-        pub async fn list_delegations(
+        pub fn list_delegations(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDelegationsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListDelegationsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListDelegationsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.exchange.v1.Exchange/ListDelegations",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.exchange.v1.Exchange", "ListDelegations"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn end_delegation(
+        pub fn end_delegation(
             &mut self,
             request: impl tonic::IntoRequest<super::EndDelegationRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::EndDelegationResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::EndDelegationResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.exchange.v1.Exchange/EndDelegation",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.exchange.v1.Exchange", "EndDelegation"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

@@ -78,212 +78,64 @@ pub struct StoredTpmEnrolment {
     #[prost(int64, tag = "2")]
     pub created_at_ms: i64,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod nodes_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct NodesClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> NodesClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> NodesClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            NodesClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
+    crate::client::define_client!(NodesClient);
+    impl<T: crate::client::Transport> NodesClient<T> {
         /// Atomically enrols up to 1,000 TPMs. Skips TPMs that are already enrolled under the same name.
-        pub async fn create_tpm_enrolments(
+        pub fn create_tpm_enrolments(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTpmEnrolmentsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateTpmEnrolmentsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CreateTpmEnrolmentsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.node.v1.Nodes/CreateTpmEnrolments",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.node.v1.Nodes", "CreateTpmEnrolments"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_tpm_enrolment(
+        pub fn get_tpm_enrolment(
             &mut self,
             request: impl tonic::IntoRequest<super::GetTpmEnrolmentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TpmEnrolmentInfo>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::TpmEnrolmentInfo> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.node.v1.Nodes/GetTpmEnrolment",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.node.v1.Nodes", "GetTpmEnrolment"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists the enrolments, ordered by hash.
-        pub async fn list_tpm_enrolments(
+        pub fn list_tpm_enrolments(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTpmEnrolmentsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListTpmEnrolmentsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListTpmEnrolmentsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.node.v1.Nodes/ListTpmEnrolments",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.node.v1.Nodes", "ListTpmEnrolments"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Deletes an enrolment, and evicts the node's agent unless it is banned.
-        pub async fn delete_tpm_enrolment(
+        pub fn delete_tpm_enrolment(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteTpmEnrolmentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DeleteTpmEnrolmentResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::DeleteTpmEnrolmentResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.node.v1.Nodes/DeleteTpmEnrolment",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.node.v1.Nodes", "DeleteTpmEnrolment"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Allows a cloud VM to join once more with replayable evidence, and evicts the agent that previously joined that way.
-        pub async fn readmit_instance(
+        pub fn readmit_instance(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadmitInstanceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadmitInstanceResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ReadmitInstanceResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.node.v1.Nodes/ReadmitInstance",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.node.v1.Nodes", "ReadmitInstance"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

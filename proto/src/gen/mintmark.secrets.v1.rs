@@ -148,286 +148,97 @@ pub struct WatchSecretResponse {
     #[prost(bytes = "vec", tag = "1")]
     pub value: ::prost::alloc::vec::Vec<u8>,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod secrets_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// The secrets API of the servers.
-    #[derive(Debug, Clone)]
-    pub struct SecretsClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> SecretsClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> SecretsClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            SecretsClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
+    crate::client::define_client!(SecretsClient);
+    impl<T: crate::client::Transport> SecretsClient<T> {
         /// Stores a new secret.
-        pub async fn create_secret(
+        pub fn create_secret(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateSecretRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateSecretResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CreateSecretResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.secrets.v1.Secrets/CreateSecret",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.secrets.v1.Secrets", "CreateSecret"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Updates a secret's value or metadata.
-        pub async fn update_secret(
+        pub fn update_secret(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateSecretRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::UpdateSecretResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::UpdateSecretResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.secrets.v1.Secrets/UpdateSecret",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.secrets.v1.Secrets", "UpdateSecret"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Deletes a secret and its value. Entries that had access do not gain access to a later secret of the same name.
-        pub async fn delete_secret(
+        pub fn delete_secret(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteSecretRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DeleteSecretResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::DeleteSecretResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.secrets.v1.Secrets/DeleteSecret",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.secrets.v1.Secrets", "DeleteSecret"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn list_secrets(
+        pub fn list_secrets(
             &mut self,
             request: impl tonic::IntoRequest<super::ListSecretsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListSecretsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListSecretsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.secrets.v1.Secrets/ListSecrets",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.secrets.v1.Secrets", "ListSecrets"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Grants an entry's workloads access to a secret.
-        pub async fn allow_entry(
+        pub fn allow_entry(
             &mut self,
             request: impl tonic::IntoRequest<super::AllowEntryRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AllowEntryResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::AllowEntryResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.secrets.v1.Secrets/AllowEntry",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.secrets.v1.Secrets", "AllowEntry"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Revokes an entry's access to a secret.
-        pub async fn withdraw_entry(
+        pub fn withdraw_entry(
             &mut self,
             request: impl tonic::IntoRequest<super::WithdrawEntryRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::WithdrawEntryResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::WithdrawEntryResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.secrets.v1.Secrets/WithdrawEntry",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.secrets.v1.Secrets", "WithdrawEntry"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns a secret's value to a user on the admin socket.
-        pub async fn read_secret(
+        pub fn read_secret(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadSecretRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadSecretResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ReadSecretResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.secrets.v1.Secrets/ReadSecret",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.secrets.v1.Secrets", "ReadSecret"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns a secret's value for a workload of the calling agent.
-        pub async fn fetch_secret(
+        pub fn fetch_secret(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchSecretRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FetchSecretResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::FetchSecretResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.secrets.v1.Secrets/FetchSecret",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.secrets.v1.Secrets", "FetchSecret"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }
@@ -561,114 +372,21 @@ pub mod secrets_server {
         }
     }
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod workload_secrets_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// The secrets API for workloads, served on the agent's public socket.
-    #[derive(Debug, Clone)]
-    pub struct WorkloadSecretsClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> WorkloadSecretsClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> WorkloadSecretsClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            WorkloadSecretsClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
+    crate::client::define_client!(WorkloadSecretsClient);
+    impl<T: crate::client::Transport> WorkloadSecretsClient<T> {
         /// Streams a secret's current value and every update.
-        pub async fn watch_secret(
+        pub fn watch_secret(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchSecretRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::WatchSecretResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, tonic::Streaming<super::WatchSecretResponse>> {
+            crate::client::server_streaming(
+                &mut self.0,
                 "/mintmark.secrets.v1.WorkloadSecrets/WatchSecret",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mintmark.secrets.v1.WorkloadSecrets", "WatchSecret"),
-                );
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

@@ -155,370 +155,138 @@ pub struct Key {
     #[prost(int64, tag = "4")]
     pub last_used_at_ms: i64,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod sign_in_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct SignInClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> SignInClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> SignInClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            SignInClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
+    crate::client::define_client!(SignInClient);
+    impl<T: crate::client::Transport> SignInClient<T> {
         /// Returns the identity provider's settings, and a nonce for one sign-in on this server.
-        pub async fn get_nonce(
+        pub fn get_nonce(
             &mut self,
             request: impl tonic::IntoRequest<super::GetNonceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetNonceResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetNonceResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/GetNonce",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "GetNonce"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Issues an SVID in exchange for an ID token that is bound to the key in the CSR.
-        pub async fn sign_in_by_token(
+        pub fn sign_in_by_token(
             &mut self,
             request: impl tonic::IntoRequest<super::SignInByTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::Session>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::Session> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/SignInByToken",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "SignInByToken"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Issues an SVID in exchange for an API key.
-        pub async fn sign_in_by_key(
+        pub fn sign_in_by_key(
             &mut self,
             request: impl tonic::IntoRequest<super::SignInByKeyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Session>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::Session> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/SignInByKey",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "SignInByKey"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Renews a session's SVID, given a new ID token from the provider. The previous SVID may have expired.
-        pub async fn renew(
+        pub fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
-        ) -> std::result::Result<tonic::Response<super::Session>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::Session> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/Renew",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "Renew"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Terminates the caller's session on all servers.
-        pub async fn sign_out(
+        pub fn sign_out(
             &mut self,
             request: impl tonic::IntoRequest<super::SignOutRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SignOutResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::SignOutResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/SignOut",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "SignOut"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Returns the caller's identity and roles.
-        pub async fn who_am_i(
+        pub fn who_am_i(
             &mut self,
             request: impl tonic::IntoRequest<super::WhoAmIRequest>,
-        ) -> std::result::Result<tonic::Response<super::WhoAmIResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::WhoAmIResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/WhoAmI",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "WhoAmI"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Lists the operators' names as reported by identity providers. Requires unrestricted read access.
-        pub async fn list_names(
+        pub fn list_names(
             &mut self,
             request: impl tonic::IntoRequest<super::ListNamesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListNamesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListNamesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/ListNames",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "ListNames"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Permanently erases a name. The operator's ID remains in the audit log, but no longer identifies a person.
-        pub async fn erase_name(
+        pub fn erase_name(
             &mut self,
             request: impl tonic::IntoRequest<super::EraseNameRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::EraseNameResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::EraseNameResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/EraseName",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "EraseName"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn create_key(
+        pub fn create_key(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateKeyRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateKeyResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CreateKeyResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/CreateKey",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "CreateKey"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn list_keys(
+        pub fn list_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::ListKeysRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListKeysResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListKeysResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/ListKeys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "ListKeys"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn rotate_key(
+        pub fn rotate_key(
             &mut self,
             request: impl tonic::IntoRequest<super::RotateKeyRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateKeyResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CreateKeyResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/RotateKey",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "RotateKey"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn revoke_key(
+        pub fn revoke_key(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeKeyRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RevokeKeyResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RevokeKeyResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/mintmark.signin.v1.SignIn/RevokeKey",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "RevokeKey"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

@@ -68,188 +68,59 @@ pub struct SubscribeToJwtBundlesRequest {
     #[prost(message, optional, tag = "1")]
     pub reference: ::core::option::Option<WorkloadReference>,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod api_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct ApiClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> ApiClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ApiClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ApiClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn subscribe_to_x509svid(
+    crate::client::define_client!(ApiClient);
+    impl<T: crate::client::Transport> ApiClient<T> {
+        pub fn subscribe_to_x509svid(
             &mut self,
             request: impl tonic::IntoRequest<super::SubscribeToX509svidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<
-                tonic::codec::Streaming<crate::spiffe::workload::X509svidResponse>,
-            >,
-            tonic::Status,
+        ) -> crate::client::Call<
+            '_,
+            tonic::Streaming<crate::spiffe::workload::X509svidResponse>,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+            crate::client::server_streaming(
+                &mut self.0,
                 "/spiffe.broker.API/SubscribeToX509SVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("spiffe.broker.API", "SubscribeToX509SVID"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn subscribe_to_x509_bundles(
+        pub fn subscribe_to_x509_bundles(
             &mut self,
             request: impl tonic::IntoRequest<super::SubscribeToX509BundlesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<
-                tonic::codec::Streaming<crate::spiffe::workload::X509BundlesResponse>,
-            >,
-            tonic::Status,
+        ) -> crate::client::Call<
+            '_,
+            tonic::Streaming<crate::spiffe::workload::X509BundlesResponse>,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+            crate::client::server_streaming(
+                &mut self.0,
                 "/spiffe.broker.API/SubscribeToX509Bundles",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("spiffe.broker.API", "SubscribeToX509Bundles"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn fetch_jwtsvid(
+        pub fn fetch_jwtsvid(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchJwtsvidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<crate::spiffe::workload::JwtsvidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, crate::spiffe::workload::JwtsvidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spiffe.broker.API/FetchJWTSVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("spiffe.broker.API", "FetchJWTSVID"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn subscribe_to_jwt_bundles(
+        pub fn subscribe_to_jwt_bundles(
             &mut self,
             request: impl tonic::IntoRequest<super::SubscribeToJwtBundlesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<
-                tonic::codec::Streaming<crate::spiffe::workload::JwtBundlesResponse>,
-            >,
-            tonic::Status,
+        ) -> crate::client::Call<
+            '_,
+            tonic::Streaming<crate::spiffe::workload::JwtBundlesResponse>,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+            crate::client::server_streaming(
+                &mut self.0,
                 "/spiffe.broker.API/SubscribeToJWTBundles",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("spiffe.broker.API", "SubscribeToJWTBundles"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

@@ -137,254 +137,80 @@ pub struct WitBundlesResponse {
         ::prost::alloc::string::String,
     >,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod spiffe_workload_api_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct SpiffeWorkloadApiClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> SpiffeWorkloadApiClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> SpiffeWorkloadApiClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            SpiffeWorkloadApiClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn fetch_x509svid(
+    crate::client::define_client!(SpiffeWorkloadApiClient);
+    impl<T: crate::client::Transport> SpiffeWorkloadApiClient<T> {
+        pub fn fetch_x509svid(
             &mut self,
             request: impl tonic::IntoRequest<super::X509svidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::X509svidResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, tonic::Streaming<super::X509svidResponse>> {
+            crate::client::server_streaming(
+                &mut self.0,
                 "/SpiffeWorkloadAPI/FetchX509SVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("SpiffeWorkloadAPI", "FetchX509SVID"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn fetch_x509_bundles(
+        pub fn fetch_x509_bundles(
             &mut self,
             request: impl tonic::IntoRequest<super::X509BundlesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::X509BundlesResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, tonic::Streaming<super::X509BundlesResponse>> {
+            crate::client::server_streaming(
+                &mut self.0,
                 "/SpiffeWorkloadAPI/FetchX509Bundles",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("SpiffeWorkloadAPI", "FetchX509Bundles"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn fetch_jwtsvid(
+        pub fn fetch_jwtsvid(
             &mut self,
             request: impl tonic::IntoRequest<super::JwtsvidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::JwtsvidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::JwtsvidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/SpiffeWorkloadAPI/FetchJWTSVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("SpiffeWorkloadAPI", "FetchJWTSVID"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn fetch_jwt_bundles(
+        pub fn fetch_jwt_bundles(
             &mut self,
             request: impl tonic::IntoRequest<super::JwtBundlesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::JwtBundlesResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, tonic::Streaming<super::JwtBundlesResponse>> {
+            crate::client::server_streaming(
+                &mut self.0,
                 "/SpiffeWorkloadAPI/FetchJWTBundles",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("SpiffeWorkloadAPI", "FetchJWTBundles"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn validate_jwtsvid(
+        pub fn validate_jwtsvid(
             &mut self,
             request: impl tonic::IntoRequest<super::ValidateJwtsvidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ValidateJwtsvidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ValidateJwtsvidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/SpiffeWorkloadAPI/ValidateJWTSVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("SpiffeWorkloadAPI", "ValidateJWTSVID"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn fetch_witsvid(
+        pub fn fetch_witsvid(
             &mut self,
             request: impl tonic::IntoRequest<super::WitsvidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::WitsvidResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, tonic::Streaming<super::WitsvidResponse>> {
+            crate::client::server_streaming(
+                &mut self.0,
                 "/SpiffeWorkloadAPI/FetchWITSVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("SpiffeWorkloadAPI", "FetchWITSVID"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn fetch_wit_bundles(
+        pub fn fetch_wit_bundles(
             &mut self,
             request: impl tonic::IntoRequest<super::WitBundlesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::WitBundlesResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, tonic::Streaming<super::WitBundlesResponse>> {
+            crate::client::server_streaming(
+                &mut self.0,
                 "/SpiffeWorkloadAPI/FetchWITBundles",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("SpiffeWorkloadAPI", "FetchWITBundles"));
-            self.inner.server_streaming(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

@@ -214,397 +214,121 @@ pub mod batch_delete_federated_bundle_response {
         pub trust_domain: ::prost::alloc::string::String,
     }
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod bundle_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct BundleClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> BundleClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> BundleClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            BundleClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn count_bundles(
+    crate::client::define_client!(BundleClient);
+    impl<T: crate::client::Transport> BundleClient<T> {
+        pub fn count_bundles(
             &mut self,
             request: impl tonic::IntoRequest<super::CountBundlesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CountBundlesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CountBundlesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/CountBundles",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("spire.api.server.bundle.v1.Bundle", "CountBundles"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Open to callers without an identity.
-        pub async fn get_bundle(
+        pub fn get_bundle(
             &mut self,
             request: impl tonic::IntoRequest<super::GetBundleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::super::super::super::types::Bundle>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::super::super::super::types::Bundle> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/GetBundle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("spire.api.server.bundle.v1.Bundle", "GetBundle"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn append_bundle(
+        pub fn append_bundle(
             &mut self,
             request: impl tonic::IntoRequest<super::AppendBundleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::super::super::super::types::Bundle>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::super::super::super::types::Bundle> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/AppendBundle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("spire.api.server.bundle.v1.Bundle", "AppendBundle"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn publish_jwt_authority(
+        pub fn publish_jwt_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::PublishJwtAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PublishJwtAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::PublishJwtAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/PublishJWTAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.bundle.v1.Bundle",
-                        "PublishJWTAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn publish_wit_authority(
+        pub fn publish_wit_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::PublishWitAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PublishWitAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::PublishWitAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/PublishWITAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.bundle.v1.Bundle",
-                        "PublishWITAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn list_federated_bundles(
+        pub fn list_federated_bundles(
             &mut self,
             request: impl tonic::IntoRequest<super::ListFederatedBundlesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListFederatedBundlesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListFederatedBundlesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/ListFederatedBundles",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.bundle.v1.Bundle",
-                        "ListFederatedBundles",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_federated_bundle(
+        pub fn get_federated_bundle(
             &mut self,
             request: impl tonic::IntoRequest<super::GetFederatedBundleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::super::super::super::types::Bundle>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::super::super::super::types::Bundle> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/GetFederatedBundle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.bundle.v1.Bundle",
-                        "GetFederatedBundle",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_create_federated_bundle(
+        pub fn batch_create_federated_bundle(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchCreateFederatedBundleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchCreateFederatedBundleResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchCreateFederatedBundleResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/BatchCreateFederatedBundle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.bundle.v1.Bundle",
-                        "BatchCreateFederatedBundle",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_update_federated_bundle(
+        pub fn batch_update_federated_bundle(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchUpdateFederatedBundleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchUpdateFederatedBundleResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchUpdateFederatedBundleResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/BatchUpdateFederatedBundle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.bundle.v1.Bundle",
-                        "BatchUpdateFederatedBundle",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_set_federated_bundle(
+        pub fn batch_set_federated_bundle(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchSetFederatedBundleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchSetFederatedBundleResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchSetFederatedBundleResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/BatchSetFederatedBundle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.bundle.v1.Bundle",
-                        "BatchSetFederatedBundle",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_delete_federated_bundle(
+        pub fn batch_delete_federated_bundle(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchDeleteFederatedBundleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchDeleteFederatedBundleResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchDeleteFederatedBundleResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.bundle.v1.Bundle/BatchDeleteFederatedBundle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.bundle.v1.Bundle",
-                        "BatchDeleteFederatedBundle",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

@@ -196,314 +196,98 @@ pub struct EntryRevision {
     #[prost(int64, tag = "3")]
     pub created_at: i64,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod entry_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct EntryClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> EntryClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> EntryClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            EntryClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn count_entries(
+    crate::client::define_client!(EntryClient);
+    impl<T: crate::client::Transport> EntryClient<T> {
+        pub fn count_entries(
             &mut self,
             request: impl tonic::IntoRequest<super::CountEntriesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CountEntriesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::CountEntriesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.entry.v1.Entry/CountEntries",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("spire.api.server.entry.v1.Entry", "CountEntries"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn list_entries(
+        pub fn list_entries(
             &mut self,
             request: impl tonic::IntoRequest<super::ListEntriesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListEntriesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListEntriesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.entry.v1.Entry/ListEntries",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("spire.api.server.entry.v1.Entry", "ListEntries"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_entry(
+        pub fn get_entry(
             &mut self,
             request: impl tonic::IntoRequest<super::GetEntryRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::super::super::super::types::Entry>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::super::super::super::types::Entry> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.entry.v1.Entry/GetEntry",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("spire.api.server.entry.v1.Entry", "GetEntry"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_create_entry(
+        pub fn batch_create_entry(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchCreateEntryRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchCreateEntryResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchCreateEntryResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.entry.v1.Entry/BatchCreateEntry",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.entry.v1.Entry",
-                        "BatchCreateEntry",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_update_entry(
+        pub fn batch_update_entry(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchUpdateEntryRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchUpdateEntryResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchUpdateEntryResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.entry.v1.Entry/BatchUpdateEntry",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.entry.v1.Entry",
-                        "BatchUpdateEntry",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_delete_entry(
+        pub fn batch_delete_entry(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchDeleteEntryRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchDeleteEntryResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchDeleteEntryResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.entry.v1.Entry/BatchDeleteEntry",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.entry.v1.Entry",
-                        "BatchDeleteEntry",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Everything the calling agent may serve.
-        pub async fn get_authorized_entries(
+        pub fn get_authorized_entries(
             &mut self,
             request: impl tonic::IntoRequest<super::GetAuthorizedEntriesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetAuthorizedEntriesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetAuthorizedEntriesResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.entry.v1.Entry/GetAuthorizedEntries",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.entry.v1.Entry",
-                        "GetAuthorizedEntries",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// The same in steps: a small set comes whole; of a large one first the
         /// revisions come, then the entries that the agent asks for by ID.
-        pub async fn sync_authorized_entries(
+        pub fn sync_authorized_entries(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
                 Message = super::SyncAuthorizedEntriesRequest,
             >,
-        ) -> std::result::Result<
-            tonic::Response<
-                tonic::codec::Streaming<super::SyncAuthorizedEntriesResponse>,
-            >,
-            tonic::Status,
+        ) -> crate::client::Call<
+            '_,
+            tonic::Streaming<super::SyncAuthorizedEntriesResponse>,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+            crate::client::streaming(
+                &mut self.0,
                 "/spire.api.server.entry.v1.Entry/SyncAuthorizedEntries",
-            );
-            let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.entry.v1.Entry",
-                        "SyncAuthorizedEntries",
-                    ),
-                );
-            self.inner.streaming(req, path, codec).await
+                request.into_streaming_request(),
+            )
         }
     }
 }

@@ -173,580 +173,180 @@ pub struct RevokeWitAuthorityResponse {
     #[prost(message, optional, tag = "1")]
     pub revoked_authority: ::core::option::Option<AuthorityState>,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod local_authority_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// In SPIRE each server has authorities of its own; here they are the cluster's.
-    #[derive(Debug, Clone)]
-    pub struct LocalAuthorityClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> LocalAuthorityClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> LocalAuthorityClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            LocalAuthorityClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn get_jwt_authority_state(
+    crate::client::define_client!(LocalAuthorityClient);
+    impl<T: crate::client::Transport> LocalAuthorityClient<T> {
+        pub fn get_jwt_authority_state(
             &mut self,
             request: impl tonic::IntoRequest<super::GetJwtAuthorityStateRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetJwtAuthorityStateResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetJwtAuthorityStateResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetJWTAuthorityState",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "GetJWTAuthorityState",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn prepare_jwt_authority(
+        pub fn prepare_jwt_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::PrepareJwtAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PrepareJwtAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::PrepareJwtAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareJWTAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "PrepareJWTAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn activate_jwt_authority(
+        pub fn activate_jwt_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::ActivateJwtAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ActivateJwtAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ActivateJwtAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateJWTAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "ActivateJWTAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn taint_jwt_authority(
+        pub fn taint_jwt_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::TaintJwtAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TaintJwtAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::TaintJwtAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintJWTAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "TaintJWTAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn revoke_jwt_authority(
+        pub fn revoke_jwt_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeJwtAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RevokeJwtAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RevokeJwtAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeJWTAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "RevokeJWTAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_x509_authority_state(
+        pub fn get_x509_authority_state(
             &mut self,
             request: impl tonic::IntoRequest<super::GetX509AuthorityStateRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetX509AuthorityStateResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetX509AuthorityStateResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetX509AuthorityState",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "GetX509AuthorityState",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn prepare_x509_authority(
+        pub fn prepare_x509_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::PrepareX509AuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PrepareX509AuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::PrepareX509AuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareX509Authority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "PrepareX509Authority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn activate_x509_authority(
+        pub fn activate_x509_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::ActivateX509AuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ActivateX509AuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ActivateX509AuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateX509Authority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "ActivateX509Authority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn taint_x509_authority(
+        pub fn taint_x509_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::TaintX509AuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TaintX509AuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::TaintX509AuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintX509Authority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "TaintX509Authority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn revoke_x509_authority(
+        pub fn revoke_x509_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeX509AuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RevokeX509AuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RevokeX509AuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeX509Authority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "RevokeX509Authority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn taint_x509_upstream_authority(
+        pub fn taint_x509_upstream_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::TaintX509UpstreamAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TaintX509UpstreamAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::TaintX509UpstreamAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintX509UpstreamAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "TaintX509UpstreamAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn revoke_x509_upstream_authority(
+        pub fn revoke_x509_upstream_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeX509UpstreamAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RevokeX509UpstreamAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RevokeX509UpstreamAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeX509UpstreamAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "RevokeX509UpstreamAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_wit_authority_state(
+        pub fn get_wit_authority_state(
             &mut self,
             request: impl tonic::IntoRequest<super::GetWitAuthorityStateRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetWitAuthorityStateResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::GetWitAuthorityStateResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetWITAuthorityState",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "GetWITAuthorityState",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn prepare_wit_authority(
+        pub fn prepare_wit_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::PrepareWitAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PrepareWitAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::PrepareWitAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareWITAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "PrepareWITAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn activate_wit_authority(
+        pub fn activate_wit_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::ActivateWitAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ActivateWitAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ActivateWitAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateWITAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "ActivateWITAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn taint_wit_authority(
+        pub fn taint_wit_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::TaintWitAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TaintWitAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::TaintWitAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintWITAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "TaintWITAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn revoke_wit_authority(
+        pub fn revoke_wit_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeWitAuthorityRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RevokeWitAuthorityResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::RevokeWitAuthorityResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeWITAuthority",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.localauthority.v1.LocalAuthority",
-                        "RevokeWITAuthority",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

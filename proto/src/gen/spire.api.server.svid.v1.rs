@@ -134,266 +134,81 @@ pub struct NewWitsvidParams {
     #[prost(bytes = "vec", tag = "2")]
     pub public_key: ::prost::alloc::vec::Vec<u8>,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod svid_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct SvidClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> SvidClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> SvidClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            SvidClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
+    crate::client::define_client!(SvidClient);
+    impl<T: crate::client::Transport> SvidClient<T> {
         /// Mint\*: one SVID for any identity of the trust domain, without an entry.
-        pub async fn mint_x509svid(
+        pub fn mint_x509svid(
             &mut self,
             request: impl tonic::IntoRequest<super::MintX509svidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::MintX509svidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::MintX509svidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.svid.v1.SVID/MintX509SVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("spire.api.server.svid.v1.SVID", "MintX509SVID"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn mint_jwtsvid(
+        pub fn mint_jwtsvid(
             &mut self,
             request: impl tonic::IntoRequest<super::MintJwtsvidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::MintJwtsvidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::MintJwtsvidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.svid.v1.SVID/MintJWTSVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("spire.api.server.svid.v1.SVID", "MintJWTSVID"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_new_x509svid(
+        pub fn batch_new_x509svid(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchNewX509svidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchNewX509svidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchNewX509svidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.svid.v1.SVID/BatchNewX509SVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("spire.api.server.svid.v1.SVID", "BatchNewX509SVID"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn new_jwtsvid(
+        pub fn new_jwtsvid(
             &mut self,
             request: impl tonic::IntoRequest<super::NewJwtsvidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::NewJwtsvidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::NewJwtsvidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.svid.v1.SVID/NewJWTSVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("spire.api.server.svid.v1.SVID", "NewJWTSVID"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn new_downstream_x509ca(
+        pub fn new_downstream_x509ca(
             &mut self,
             request: impl tonic::IntoRequest<super::NewDownstreamX509caRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::NewDownstreamX509caResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::NewDownstreamX509caResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.svid.v1.SVID/NewDownstreamX509CA",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.svid.v1.SVID",
-                        "NewDownstreamX509CA",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn mint_witsvid(
+        pub fn mint_witsvid(
             &mut self,
             request: impl tonic::IntoRequest<super::MintWitsvidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::MintWitsvidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::MintWitsvidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.svid.v1.SVID/MintWITSVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("spire.api.server.svid.v1.SVID", "MintWITSVID"));
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_new_witsvid(
+        pub fn batch_new_witsvid(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchNewWitsvidRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchNewWitsvidResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchNewWitsvidResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.svid.v1.SVID/BatchNewWITSVID",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("spire.api.server.svid.v1.SVID", "BatchNewWITSVID"),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }

@@ -123,265 +123,80 @@ pub struct RefreshBundleRequest {
     #[prost(string, tag = "1")]
     pub trust_domain: ::prost::alloc::string::String,
 }
-/// Generated client implementations.
+/// Generated client implementation.
 #[cfg(feature = "services")]
 pub mod trust_domain_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// A relationship says where the bundle of another trust domain is fetched.
-    #[derive(Debug, Clone)]
-    pub struct TrustDomainClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> TrustDomainClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> TrustDomainClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            TrustDomainClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn list_federation_relationships(
+    crate::client::define_client!(TrustDomainClient);
+    impl<T: crate::client::Transport> TrustDomainClient<T> {
+        pub fn list_federation_relationships(
             &mut self,
             request: impl tonic::IntoRequest<super::ListFederationRelationshipsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListFederationRelationshipsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::ListFederationRelationshipsResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.trustdomain.v1.TrustDomain/ListFederationRelationships",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.trustdomain.v1.TrustDomain",
-                        "ListFederationRelationships",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn get_federation_relationship(
+        pub fn get_federation_relationship(
             &mut self,
             request: impl tonic::IntoRequest<super::GetFederationRelationshipRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::super::super::super::types::FederationRelationship>,
-            tonic::Status,
+        ) -> crate::client::Call<
+            '_,
+            super::super::super::super::types::FederationRelationship,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.trustdomain.v1.TrustDomain/GetFederationRelationship",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.trustdomain.v1.TrustDomain",
-                        "GetFederationRelationship",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_create_federation_relationship(
+        pub fn batch_create_federation_relationship(
             &mut self,
             request: impl tonic::IntoRequest<
                 super::BatchCreateFederationRelationshipRequest,
             >,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchCreateFederationRelationshipResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchCreateFederationRelationshipResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchCreateFederationRelationship",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.trustdomain.v1.TrustDomain",
-                        "BatchCreateFederationRelationship",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_update_federation_relationship(
+        pub fn batch_update_federation_relationship(
             &mut self,
             request: impl tonic::IntoRequest<
                 super::BatchUpdateFederationRelationshipRequest,
             >,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchUpdateFederationRelationshipResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchUpdateFederationRelationshipResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchUpdateFederationRelationship",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.trustdomain.v1.TrustDomain",
-                        "BatchUpdateFederationRelationship",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
-        pub async fn batch_delete_federation_relationship(
+        pub fn batch_delete_federation_relationship(
             &mut self,
             request: impl tonic::IntoRequest<
                 super::BatchDeleteFederationRelationshipRequest,
             >,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchDeleteFederationRelationshipResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, super::BatchDeleteFederationRelationshipResponse> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchDeleteFederationRelationship",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.trustdomain.v1.TrustDomain",
-                        "BatchDeleteFederationRelationship",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
         /// Fetches it now.
-        pub async fn refresh_bundle(
+        pub fn refresh_bundle(
             &mut self,
             request: impl tonic::IntoRequest<super::RefreshBundleRequest>,
-        ) -> std::result::Result<tonic::Response<()>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
+        ) -> crate::client::Call<'_, ()> {
+            crate::client::unary(
+                &mut self.0,
                 "/spire.api.server.trustdomain.v1.TrustDomain/RefreshBundle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "spire.api.server.trustdomain.v1.TrustDomain",
-                        "RefreshBundle",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
+                request.into_request(),
+            )
         }
     }
 }
