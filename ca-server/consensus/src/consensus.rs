@@ -473,6 +473,7 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.lost_leaves.subscribe()
     }
 
+    #[cfg(any(test, feature = "testing"))]
     pub async fn create_snapshot(&self) {
         // If openraft has stopped, that is reported elsewhere.
         let _ = self.0.raft.trigger().snapshot().await;

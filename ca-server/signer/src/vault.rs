@@ -25,7 +25,9 @@ use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use thiserror::Error;
 
-use self::kek::{KekError, KekServices, KekSettings, KekSource, SealedKeyPair};
+use self::kek::{KekError, KekSettings, SealedKeyPair};
+#[cfg(any(test, feature = "testing"))]
+use self::kek::{KekServices, KekSource};
 use self::seal::{SealContext, SealError, SealKey};
 use self::wrap::{VaultKeyPair, VaultPublicKey, WrapContext, WrapError};
 
@@ -104,6 +106,7 @@ impl Vault {
     ///
     /// # Errors
     /// If the KEK is wrong, the file is corrupt, or there is no KEK to seal a new vault under.
+    #[cfg(any(test, feature = "testing"))]
     pub fn open_or_create(
         disk: &dyn Disk,
         file: &Path,

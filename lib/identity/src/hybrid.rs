@@ -11,7 +11,6 @@ pub mod verify;
 use der::asn1::ObjectIdentifier;
 use rustls_pki_types::{AlgorithmIdentifier, SignatureVerificationAlgorithm};
 
-use crate::key_manager::KeyAlgorithm;
 use crate::svid::x509::structure::{encode_extension, encode_sequence, has_algorithm_id};
 
 pub use verify::HybridError;
@@ -63,18 +62,6 @@ impl AlternativeAlgorithm {
         Self::ALL
             .into_iter()
             .find(|algorithm| has_algorithm_id(identifier_der, &algorithm.id()))
-    }
-
-    /// Returns the alternative signature algorithm for this key type, if there is one.
-    #[must_use]
-    pub const fn from_key_algorithm(algorithm: KeyAlgorithm) -> Option<Self> {
-        match algorithm {
-            KeyAlgorithm::MlDsa65 => Some(Self::MlDsa65),
-            KeyAlgorithm::EcP256
-            | KeyAlgorithm::EcP384
-            | KeyAlgorithm::Ed25519
-            | KeyAlgorithm::Rsa2048 => None,
-        }
     }
 
     pub(crate) fn algorithm_identifier_der(self) -> der::Result<Vec<u8>> {
