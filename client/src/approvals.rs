@@ -13,10 +13,12 @@ use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::approvals_client::ApprovalsClient;
 use prost::Message as _;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
+use crate::BoxFuture;
+use crate::connect::{RESPONSE_BYTES_MAX, send_request, timeout_error, with_deadline};
 use crate::context::ClientContext;
 use crate::failure::{Exit, Failure};
 use crate::notice::{print_note, to_one_line};
@@ -58,36 +60,53 @@ pub async fn send_with_approval_status<Q: Clone, A>(
     let mut approved: Option<String> = None;
     loop {
         let mut request = Request::new(message.clone());
-        context.args.approval.add_to(&mut request);
-        if let Some(import) = &context.args.import {
-            import.add_to(request.metadata_mut());
-        }
-        if let Some(key) = approved.as_ref().and_then(|key| key.parse().ok()) {
-            request.metadata_mut().insert(IDEMPOTENCY_HEADER, key);
-        }
-        let mut needed = None;
-        let answer = async {
-            let answer = call(request).await;
-            needed = answer.as_ref().err().and_then(needed_approval);
-            answer
+        *request.metadata_mut() = request_metadata(context, approved.as_deref());
+        let status = match with_deadline(call(request)).await {
+            Some(Ok(response)) => return Ok((response.into_inner(), approved.is_some())),
+            Some(Err(status)) => status,
+            None => return Err(timeout_error(operation)),
         };
-        let answer = send_request(operation, answer).await;
-        match needed {
+        approved = Some(wait_before_retry(context, operation, status, approved.is_some()).await?);
+    }
+}
+
+fn request_metadata(context: &ClientContext, approved: Option<&str>) -> MetadataMap {
+    let mut request = Request::new(());
+    context.args.approval.add_to(&mut request);
+    let (mut metadata, ..) = request.into_parts();
+    if let Some(import) = &context.args.import {
+        import.add_to(&mut metadata);
+    }
+    if let Some(key) = approved.and_then(|key| key.parse().ok()) {
+        metadata.insert(IDEMPOTENCY_HEADER, key);
+    }
+    metadata
+}
+
+/// Waits for the approval request that blocks a failed call, and returns its ID. Fails if the call must not be retried.
+fn wait_before_retry<'a>(
+    context: &'a ClientContext,
+    operation: &'a str,
+    status: Status,
+    is_retry: bool,
+) -> BoxFuture<'a, Result<String, Failure>> {
+    Box::pin(async move {
+        match needed_approval(&status) {
             Some(id) if context.args.approval.no_wait => {
-                Box::pin(fetch_obstacles(&id, context))
+                fetch_obstacles(&id, context)
                     .await
                     .iter()
                     .for_each(warn_about_obstacle);
                 let what = format!("cannot {operation} until the request is approved");
-                return Err(Failure::new(PENDING, Exit::Unhealthy, what).with_reason(id));
+                Err(Failure::new(PENDING, Exit::Unhealthy, what).with_reason(id))
             }
-            Some(id) if approved.is_none() => {
+            Some(id) if !is_retry => {
                 wait_for_approval(&id, context).await?;
-                approved = Some(id);
+                Ok(id)
             }
-            _ => return answer.map(|answer| (answer, approved.is_some())),
+            _ => Err(Failure::from_status(operation, &status)),
         }
-    }
+    })
 }
 
 /// Returns the ID of the approval request that blocks the call, if any.
@@ -111,42 +130,49 @@ pub async fn connect_approvals(
 }
 
 /// Fetches a request, along with the other values needed to compute its hash.
-pub async fn get_request(
-    id: &str,
-    context: &ClientContext,
-) -> Result<wire::GetRequestResponse, Failure> {
-    let mut client = connect_approvals(context).await?;
-    let asked = client.get_request(wire::GetRequestRequest { id: id.to_owned() });
-    let found = send_request("read the request", asked).await;
-    found.map_err(|failure| match failure.exit() {
-        Exit::NotFound => {
-            failure.with_next_step("list the requests with `mintmark request list --all`")
-        }
-        _ => failure,
+pub fn get_request<'a>(
+    id: &'a str,
+    context: &'a ClientContext,
+) -> BoxFuture<'a, Result<wire::GetRequestResponse, Failure>> {
+    Box::pin(async move {
+        let mut client = connect_approvals(context).await?;
+        let asked = client.get_request(wire::GetRequestRequest { id: id.to_owned() });
+        let found = send_request("read the request", asked).await;
+        found.map_err(|failure| match failure.exit() {
+            Exit::NotFound => {
+                failure.with_next_step("list the requests with `mintmark request list --all`")
+            }
+            _ => failure,
+        })
     })
 }
 
 /// Fetches the reasons why a request cannot succeed. An empty `id` selects all requests. The result is only advisory,
 /// so errors are ignored.
-pub async fn fetch_obstacles(id: &str, context: &ClientContext) -> Vec<wire::Obstacle> {
-    let Ok(mut client) = connect_approvals(context).await else {
-        return Vec::new();
-    };
-    match client
-        .check_requests(wire::CheckRequestsRequest { id: id.to_owned() })
-        .await
-    {
-        Ok(response) => response.into_inner().obstacles,
-        // Version 0.3 servers do not support this check.
-        Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
-        Err(status) => {
-            print_note(&format!(
-                "warning: cannot check whether requests can succeed: {}",
-                to_one_line(status.message())
-            ));
-            Vec::new()
+pub fn fetch_obstacles<'a>(
+    id: &'a str,
+    context: &'a ClientContext,
+) -> BoxFuture<'a, Vec<wire::Obstacle>> {
+    Box::pin(async move {
+        let Ok(mut client) = connect_approvals(context).await else {
+            return Vec::new();
+        };
+        match client
+            .check_requests(wire::CheckRequestsRequest { id: id.to_owned() })
+            .await
+        {
+            Ok(response) => response.into_inner().obstacles,
+            // Version 0.3 servers do not support this check.
+            Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
+            Err(status) => {
+                print_note(&format!(
+                    "warning: cannot check whether requests can succeed: {}",
+                    to_one_line(status.message())
+                ));
+                Vec::new()
+            }
         }
-    }
+    })
 }
 
 pub fn warn_about_obstacle(obstacle: &wire::Obstacle) {
@@ -161,50 +187,52 @@ pub fn warn_about_obstacle(obstacle: &wire::Obstacle) {
 }
 
 /// Waits until a request is no longer open, whatever the outcome.
-pub async fn wait_for_approval(
-    id: &str,
-    context: &ClientContext,
-) -> Result<ActionRequest, Failure> {
-    let (mut failures, mut told) = (0, None);
-    let (mut polls, mut obstacles) = (0_u32, Vec::new());
-    loop {
-        match get_request(id, context).await {
-            Ok(answer) => {
-                let request = answer.request.unwrap_or_default();
-                if request.state() != RequestState::Open {
-                    return Ok(request);
+pub fn wait_for_approval<'a>(
+    id: &'a str,
+    context: &'a ClientContext,
+) -> BoxFuture<'a, Result<ActionRequest, Failure>> {
+    Box::pin(async move {
+        let (mut failures, mut told) = (0, None);
+        let (mut polls, mut obstacles) = (0_u32, Vec::new());
+        loop {
+            match get_request(id, context).await {
+                Ok(answer) => {
+                    let request = answer.request.unwrap_or_default();
+                    if request.state() != RequestState::Open {
+                        return Ok(request);
+                    }
+                    let approvals = request.approvals.len();
+                    if told.is_none() {
+                        print_note(&invitation(&request));
+                    } else if told != Some(approvals) {
+                        let needed = request.approvals_needed;
+                        print_note(&format!("approved by {approvals} of {needed}"));
+                    }
+                    (told, failures) = (Some(approvals), 0);
+                    if polls.is_multiple_of(POLLS_PER_CHECK) {
+                        let found = fetch_obstacles(id, context).await;
+                        found
+                            .iter()
+                            .filter(|one| !obstacles.contains(*one))
+                            .for_each(warn_about_obstacle);
+                        obstacles = found;
+                    }
+                    polls = polls.saturating_add(1);
                 }
-                let approvals = request.approvals.len();
-                if told.is_none() {
-                    print_note(&invitation(&request));
-                } else if told != Some(approvals) {
-                    let needed = request.approvals_needed;
-                    print_note(&format!("approved by {approvals} of {needed}"));
+                Err(failure) if failure.exit() == Exit::Denied || failures >= FAILURES_MAX => {
+                    let what = format!("cannot determine the outcome of request {id}");
+                    let next = format!(
+                        "see `mintmark request show {id}`, and repeat the command only if it is not `done`"
+                    );
+                    return Err(Failure::new("MM-3700", Exit::Unavailable, what)
+                        .with_reason(failure.reason())
+                        .with_next_step(next));
                 }
-                (told, failures) = (Some(approvals), 0);
-                if polls.is_multiple_of(POLLS_PER_CHECK) {
-                    let found = Box::pin(fetch_obstacles(id, context)).await;
-                    found
-                        .iter()
-                        .filter(|one| !obstacles.contains(*one))
-                        .for_each(warn_about_obstacle);
-                    obstacles = found;
-                }
-                polls = polls.saturating_add(1);
+                Err(_) => failures += 1,
             }
-            Err(failure) if failure.exit() == Exit::Denied || failures >= FAILURES_MAX => {
-                let what = format!("cannot determine the outcome of request {id}");
-                let next = format!(
-                    "see `mintmark request show {id}`, and repeat the command only if it is not `done`"
-                );
-                return Err(Failure::new("MM-3700", Exit::Unavailable, what)
-                    .with_reason(failure.reason())
-                    .with_next_step(next));
-            }
-            Err(_) => failures += 1,
+            tokio::time::sleep(APPROVAL_POLL_INTERVAL).await;
         }
-        tokio::time::sleep(APPROVAL_POLL_INTERVAL).await;
-    }
+    })
 }
 
 /// Builds the instructions that the requester passes on to approvers.

@@ -1,8 +1,11 @@
 //! Locates the daemons using flags, environment variables, a development cluster directory or an installation's default
 //! sockets. Servers on other machines are handled in `remote`.
 
+use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use clap::Args;
@@ -13,6 +16,7 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 use tonic::transport::Channel;
 
+use crate::BoxFuture;
 use crate::approval_args::ApprovalArgs;
 use crate::dev_endpoints::{ENDPOINTS_FILE, Endpoints, SPEC_FILE, start_command};
 use crate::failover::{HEALTH_CHECK_TIMEOUT, StaggeredProbes, is_frozen};
@@ -179,18 +183,20 @@ impl ConnectArgs {
     }
 
     /// Connects to the agent's admin socket.
-    pub async fn connect_agent(&self, host: &Host) -> Result<Channel, Failure> {
-        let socket = if let Some(socket) = given(self.agent_socket.as_ref()) {
-            socket.clone()
-        } else if let Some(installed) = self.installation(host) {
-            installed.agent_paths().admin_socket
-        } else if let Some(endpoints) = self.read_dev_endpoints(host)? {
-            endpoints.agent_admin_socket
-        } else {
-            DEFAULT_AGENT_SOCKET.into()
-        };
-        self.connect_first_socket(host, &[socket], "the node agent", "--agent-socket")
-            .await
+    pub fn connect_agent<'a>(&'a self, host: &'a Host) -> BoxFuture<'a, Result<Channel, Failure>> {
+        Box::pin(async move {
+            let socket = if let Some(socket) = given(self.agent_socket.as_ref()) {
+                socket.clone()
+            } else if let Some(installed) = self.installation(host) {
+                installed.agent_paths().admin_socket
+            } else if let Some(endpoints) = self.read_dev_endpoints(host)? {
+                endpoints.agent_admin_socket
+            } else {
+                DEFAULT_AGENT_SOCKET.into()
+            };
+            self.connect_first_socket(host, &[socket], "the node agent", "--agent-socket")
+                .await
+        })
     }
 
     pub fn workload_api_address(&self, host: &Host) -> Result<String, Failure> {
@@ -401,17 +407,29 @@ pub fn channel_options() -> ChannelOptions {
     }
 }
 
-/// Awaits `call`, and prints a notice if it is slow.
-pub async fn with_waiting_notice<T>(call: impl Future<Output = T>) -> T {
-    let mut call = std::pin::pin!(call);
-    if let Ok(answer) = tokio::time::timeout(SILENCE_MAX, call.as_mut()).await {
-        return answer;
-    }
-    print_note(&format!(
-        "no response yet; waiting up to {} s",
-        REQUEST_TIMEOUT.as_secs()
-    ));
-    call.await
+/// Prints a notice once a request is slow, and completes at its deadline.
+fn request_deadline() -> BoxFuture<'static, ()> {
+    Box::pin(async {
+        let deadline = tokio::time::sleep(REQUEST_TIMEOUT);
+        tokio::time::sleep(SILENCE_MAX).await;
+        print_note(&format!(
+            "no response yet; waiting up to {} s",
+            REQUEST_TIMEOUT.as_secs()
+        ));
+        deadline.await;
+    })
+}
+
+/// Awaits `call`, and prints a notice if it is slow. Returns `None` after [`REQUEST_TIMEOUT`].
+pub async fn with_deadline<T>(call: impl Future<Output = T>) -> Option<T> {
+    // This is compiled once per RPC, so the timers stay in a function that is not generic.
+    let (mut call, mut deadline) = (pin!(call), request_deadline());
+    poll_fn(|task| match call.as_mut().poll(task) {
+        Poll::Ready(output) => Poll::Ready(Some(output)),
+        Poll::Pending if deadline.as_mut().poll(task).is_ready() => Poll::Ready(None),
+        Poll::Pending => Poll::Pending,
+    })
+    .await
 }
 
 /// Runs one request with the CLI's deadline.
@@ -419,22 +437,33 @@ pub async fn send_request<T>(
     operation: &str,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, Failure> {
-    match tokio::time::timeout(REQUEST_TIMEOUT, with_waiting_notice(call)).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(Failure::from_status(operation, &status)),
-        Err(_) => Err(Failure::from_status(
-            operation,
-            &tonic::Status::deadline_exceeded(format!(
-                "no response within {} s",
-                REQUEST_TIMEOUT.as_secs()
-            )),
-        )),
+    match with_deadline(call).await {
+        Some(Ok(response)) => Ok(response.into_inner()),
+        Some(Err(status)) => Err(Failure::from_status(operation, &status)),
+        None => Err(timeout_error(operation)),
     }
 }
 
+pub(crate) fn timeout_error(operation: &str) -> Failure {
+    let reason = format!("no response within {} s", REQUEST_TIMEOUT.as_secs());
+    Failure::from_status(operation, &tonic::Status::deadline_exceeded(reason))
+}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_request_succeeds_until_its_deadline() {
+        let send = |seconds| {
+            send_request("wait", async move {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                Ok(tonic::Response::new(()))
+            })
+        };
+        assert!(send(29).await.is_ok());
+        let failure = send(31).await.unwrap_err().to_string();
+        assert_eq!(failure, timeout_error("wait").to_string());
+    }
 
     #[test]
     fn where_nothing_listens_a_cluster_to_try_is_offered() {

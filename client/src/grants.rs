@@ -6,30 +6,33 @@ use mintmark_proto::mintmark::governance::v1::governance_client::GovernanceClien
 use mintmark_proto::mintmark::state::v1 as state;
 use tonic::transport::Channel;
 
+use crate::BoxFuture;
 use crate::consistency::Consistency;
 use crate::failure::{Failure, invalid_response_error};
 use crate::pagination::fetch_all;
 
 /// Lists all grants, following pagination.
-pub async fn list_grants(
+pub fn list_grants(
     client: &mut GovernanceClient<Channel>,
     consistency: Consistency,
-) -> Result<Vec<Grant>, Failure> {
-    let mut client = client.clone();
-    let grants = fetch_all(async move |page_token| {
-        let request = wire::ListGrantsRequest {
-            page_size: 0,
-            page_token,
-        };
-        let page = consistency
-            .send_request("list grants", request, |request| {
-                client.list_grants(request)
-            })
-            .await?;
-        Ok((page.grants, page.next_page_token))
+) -> BoxFuture<'_, Result<Vec<Grant>, Failure>> {
+    Box::pin(async move {
+        let mut client = client.clone();
+        let grants = fetch_all(async move |page_token| {
+            let request = wire::ListGrantsRequest {
+                page_size: 0,
+                page_token,
+            };
+            let page = consistency
+                .send_request("list grants", request, |request| {
+                    client.list_grants(request)
+                })
+                .await?;
+            Ok((page.grants, page.next_page_token))
+        })
+        .await?;
+        grants.iter().map(Some).map(parse_grant).collect()
     })
-    .await?;
-    grants.iter().map(Some).map(parse_grant).collect()
 }
 
 /// Parses the grant in a response.

@@ -27,3 +27,7 @@ pub mod shell;
 pub mod time_format;
 pub mod upgrade;
 pub mod workload_api;
+
+/// The return type of large functions that other crates await. An `async fn` is compiled again in every crate that
+/// awaits it, but a boxed future only where it is defined.
+pub use futures_util::future::BoxFuture;

@@ -6,30 +6,33 @@ use mintmark_proto::mintmark::governance::v1::governance_client::GovernanceClien
 use mintmark_proto::mintmark::state::v1 as state;
 use tonic::transport::Channel;
 
+use crate::BoxFuture;
 use crate::consistency::Consistency;
 use crate::failure::{Failure, invalid_response_error};
 use crate::pagination::fetch_all;
 
 /// Lists all operators, following pagination.
-pub async fn list_operators(
+pub fn list_operators(
     client: &mut GovernanceClient<Channel>,
     consistency: Consistency,
-) -> Result<Vec<Operator>, Failure> {
-    let mut client = client.clone();
-    let operators = fetch_all(async move |page_token| {
-        let request = wire::ListOperatorsRequest {
-            page_size: 0,
-            page_token,
-        };
-        let page = consistency
-            .send_request("list operators", request, |request| {
-                client.list_operators(request)
-            })
-            .await?;
-        Ok((page.operators, page.next_page_token))
+) -> BoxFuture<'_, Result<Vec<Operator>, Failure>> {
+    Box::pin(async move {
+        let mut client = client.clone();
+        let operators = fetch_all(async move |page_token| {
+            let request = wire::ListOperatorsRequest {
+                page_size: 0,
+                page_token,
+            };
+            let page = consistency
+                .send_request("list operators", request, |request| {
+                    client.list_operators(request)
+                })
+                .await?;
+            Ok((page.operators, page.next_page_token))
+        })
+        .await?;
+        operators.iter().map(Some).map(parse_operator).collect()
     })
-    .await?;
-    operators.iter().map(Some).map(parse_operator).collect()
 }
 
 /// Parses the operator in a response.

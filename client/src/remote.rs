@@ -32,6 +32,7 @@ use tonic::{Code, Status};
 use self::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
 use self::identity::{ClientIdentity, IdentitySource, IdentityWithBundle};
 use self::session::SignInSession;
+use crate::BoxFuture;
 use crate::connect::{ConnectArgs, channel_options, parse_address_flag};
 use crate::failover::{StaggeredProbes, is_serving};
 use crate::failure::{Exit, Failure};
@@ -40,11 +41,13 @@ use crate::workload_api::IdentityChoice;
 impl ConnectArgs {
     /// Connects to a remote server using an X.509-SVID, or to a local server through its admin socket. If there are
     /// several servers, the first to respond is used.
-    pub async fn connect_server(&self, host: &Host) -> Result<Channel, Failure> {
-        match RemoteCluster::from_args_or_context(self, host)? {
-            Some(remote) => Box::pin(remote.connect(self, host)).await,
-            None => self.connect_local_server(host).await,
-        }
+    pub fn connect_server<'a>(&'a self, host: &'a Host) -> BoxFuture<'a, Result<Channel, Failure>> {
+        Box::pin(async move {
+            match RemoteCluster::from_args_or_context(self, host)? {
+                Some(remote) => Box::pin(remote.connect(self, host)).await,
+                None => self.connect_local_server(host).await,
+            }
+        })
     }
 }
 
@@ -118,60 +121,70 @@ impl RemoteCluster {
     }
 
     /// Loads the requested identity, or the default identity from the agent if none was requested.
-    pub async fn identity(
-        &self,
-        args: &ConnectArgs,
-        host: &Host,
-    ) -> Result<IdentityWithBundle, Failure> {
-        let source = match &self.identity {
-            Some(given) => IdentitySource::parse(given)?,
-            None => IdentitySource::Workload(IdentityChoice::First),
-        };
-        source.load(args, host).await
+    pub fn identity<'a>(
+        &'a self,
+        args: &'a ConnectArgs,
+        host: &'a Host,
+    ) -> BoxFuture<'a, Result<IdentityWithBundle, Failure>> {
+        Box::pin(async move {
+            let source = match &self.identity {
+                Some(given) => IdentitySource::parse(given)?,
+                None => IdentitySource::Workload(IdentityChoice::First),
+            };
+            source.load(args, host).await
+        })
     }
 
     /// Connects to the first available server. Uses the sign-in session unless another identity was requested.
-    pub async fn connect(&self, args: &ConnectArgs, host: &Host) -> Result<Channel, Failure> {
-        if let (Some(named), None) = (&self.cluster, &self.identity)
-            && let Some(own) = SignInSession::load_or_renew_identity(self, named, host).await?
-        {
-            return self.connect_as(Some(&own), host).await;
-        }
-        let (own, bundle) = self.identity(args, host).await?;
-        match self.cluster {
-            Some(_) => self.connect_as(Some(&own), host).await,
-            // Without a pin, the only available trust bundle is the one supplied with the identity.
-            None => {
-                let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
-                Ok(self
-                    .connect_with_authorities(Some(&own), &trust, host)
-                    .await?)
+    pub fn connect<'a>(
+        &'a self,
+        args: &'a ConnectArgs,
+        host: &'a Host,
+    ) -> BoxFuture<'a, Result<Channel, Failure>> {
+        Box::pin(async move {
+            if let (Some(named), None) = (&self.cluster, &self.identity)
+                && let Some(own) = SignInSession::load_or_renew_identity(self, named, host).await?
+            {
+                return self.connect_as(Some(&own), host).await;
             }
-        }
+            let (own, bundle) = self.identity(args, host).await?;
+            match self.cluster {
+                Some(_) => self.connect_as(Some(&own), host).await,
+                // Without a pin, the only available trust bundle is the one supplied with the identity.
+                None => {
+                    let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
+                    Ok(self
+                        .connect_with_authorities(Some(&own), &trust, host)
+                        .await?)
+                }
+            }
+        })
     }
 
     /// Connects to the context's cluster, with an optional client identity.
-    pub async fn connect_as(
-        &self,
-        client_identity: Option<&ClientIdentity>,
-        host: &Host,
-    ) -> Result<Channel, Failure> {
-        let named = self.cluster.as_ref().ok_or_else(no_context_error)?;
-        let mut force_refresh = false;
-        loop {
-            let known = trust::load_or_fetch_trust(named, &self.servers, force_refresh, host);
-            let known = known.await?;
-            match self
-                .connect_with_authorities(client_identity, &known.authorities, host)
-                .await
-            {
-                // The authorities may have rotated since they were saved.
-                Err(unreached) if unreached.is_unverified && !known.is_fresh => {
-                    force_refresh = true
+    pub fn connect_as<'a>(
+        &'a self,
+        client_identity: Option<&'a ClientIdentity>,
+        host: &'a Host,
+    ) -> BoxFuture<'a, Result<Channel, Failure>> {
+        Box::pin(async move {
+            let named = self.cluster.as_ref().ok_or_else(no_context_error)?;
+            let mut force_refresh = false;
+            loop {
+                let known = trust::load_or_fetch_trust(named, &self.servers, force_refresh, host);
+                let known = known.await?;
+                match self
+                    .connect_with_authorities(client_identity, &known.authorities, host)
+                    .await
+                {
+                    // The authorities may have rotated since they were saved.
+                    Err(unreached) if unreached.is_unverified && !known.is_fresh => {
+                        force_refresh = true
+                    }
+                    reached => return reached.map_err(|unreached| unreached.failure),
                 }
-                reached => return reached.map_err(|unreached| unreached.failure),
             }
-        }
+        })
     }
 
     /// Connects to the first verified server that is ready to serve requests. If no server is ready, falls back to any

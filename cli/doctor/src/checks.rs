@@ -20,6 +20,7 @@ use std::path::Path;
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failover::{HEALTH_CHECK_TIMEOUT, is_frozen};
@@ -33,62 +34,65 @@ use crate::finding::{CLUSTER_SUBJECT, Finding, KEK_LOCATION_HINT, Severity};
 
 /// Checks the status that a server reports for itself and its cluster. For a local server, `local_config_and_kek_hint`
 /// contains its configuration file and the location of its key-encryption key.
-pub async fn check_cluster(
+pub fn check_cluster<'a>(
     channel: Channel,
-    local_config_and_kek_hint: Option<(&Path, &str)>,
-    context: &Context,
-) -> Vec<Finding> {
-    let now = context.now();
-    let (path, key) = local_config_and_kek_hint.unwrap_or((Path::new(""), KEK_LOCATION_HINT));
-    let restart = match local_config_and_kek_hint {
-        Some(_) => DaemonRole::Server.restart_command(path),
-        None => "restart the server".to_owned(),
-    };
-    if is_frozen(channel.clone()).await {
-        let seconds = HEALTH_CHECK_TIMEOUT.as_secs();
-        let what =
-            format!("it is unresponsive: it accepts connections, but sent nothing for {seconds} s");
-        return vec![Finding::new("running", Severity::Critical, what).fix(restart)];
-    }
-    let mut client = ClusterClient::new(channel.clone());
-    let asked = client.get_status(probing_status_request());
-    let status = match send_request("get the status", asked).await {
-        Ok(status) => status,
-        Err(failure) => return vec![failed_request_finding(&failure, &restart)],
-    };
-    let mut findings = quorum::quorum_findings(&status, path).to_vec();
-    let lacks_quorum = |one: &Finding| one.id == "quorum" && one.severity == Severity::Critical;
-    let has_quorum = !findings.iter().any(lacks_quorum);
-    findings.extend(cluster::cluster_findings(&status, now, &restart, key));
-    findings.extend(members::member_findings(&status));
-    findings.extend(agents::findings(channel.clone(), &status, has_quorum, path, now).await);
-    if let Some(settings) = &status.settings {
-        let scanned = entries::scan(channel.clone()).await;
-        findings.extend(entries::ttl_finding(&scanned, settings));
-        let host = &context.host;
-        findings.extend(issuer::findings(channel.clone(), settings, &scanned, host).await);
-    }
-    // A local read also works without a quorum.
-    let asked = Consistency::Local.to_request(wire::ListAuthoritiesRequest {});
-    match send_request("list the authorities", client.list_authorities(asked)).await {
-        Ok(listed) => findings.extend(authorities::authority_findings(&listed, &status, now)),
-        Err(failure) => findings.push(failed_request_finding(&failure, &restart)),
-    }
-    findings.extend(token_issuers::findings(channel.clone()).await);
-    findings.extend(federation::findings(channel, now).await);
-    notices::add_cluster_notices(
-        &mut findings,
-        &status,
-        &DaemonRole::Server.stop_command(path),
-    );
-    if local_config_and_kek_hint.is_some() {
-        return findings;
-    }
-    let mut members = status.members.iter();
-    let answers = members.find(|member| member.node_id == status.node_id);
-    let name = answers.map_or(CLUSTER_SUBJECT, |member| member.name.as_str());
-    let findings = findings.into_iter();
-    findings
-        .map(|one| one.about_unless_cluster_wide(name).for_another_machine())
-        .collect()
+    local_config_and_kek_hint: Option<(&'a Path, &'a str)>,
+    context: &'a Context,
+) -> BoxFuture<'a, Vec<Finding>> {
+    Box::pin(async move {
+        let now = context.now();
+        let (path, key) = local_config_and_kek_hint.unwrap_or((Path::new(""), KEK_LOCATION_HINT));
+        let restart = match local_config_and_kek_hint {
+            Some(_) => DaemonRole::Server.restart_command(path),
+            None => "restart the server".to_owned(),
+        };
+        if is_frozen(channel.clone()).await {
+            let seconds = HEALTH_CHECK_TIMEOUT.as_secs();
+            let what = format!(
+                "it is unresponsive: it accepts connections, but sent nothing for {seconds} s"
+            );
+            return vec![Finding::new("running", Severity::Critical, what).fix(restart)];
+        }
+        let mut client = ClusterClient::new(channel.clone());
+        let asked = client.get_status(probing_status_request());
+        let status = match send_request("get the status", asked).await {
+            Ok(status) => status,
+            Err(failure) => return vec![failed_request_finding(&failure, &restart)],
+        };
+        let mut findings = quorum::quorum_findings(&status, path).to_vec();
+        let lacks_quorum = |one: &Finding| one.id == "quorum" && one.severity == Severity::Critical;
+        let has_quorum = !findings.iter().any(lacks_quorum);
+        findings.extend(cluster::cluster_findings(&status, now, &restart, key));
+        findings.extend(members::member_findings(&status));
+        findings.extend(agents::findings(channel.clone(), &status, has_quorum, path, now).await);
+        if let Some(settings) = &status.settings {
+            let scanned = entries::scan(channel.clone()).await;
+            findings.extend(entries::ttl_finding(&scanned, settings));
+            let host = &context.host;
+            findings.extend(issuer::findings(channel.clone(), settings, &scanned, host).await);
+        }
+        // A local read also works without a quorum.
+        let asked = Consistency::Local.to_request(wire::ListAuthoritiesRequest {});
+        match send_request("list the authorities", client.list_authorities(asked)).await {
+            Ok(listed) => findings.extend(authorities::authority_findings(&listed, &status, now)),
+            Err(failure) => findings.push(failed_request_finding(&failure, &restart)),
+        }
+        findings.extend(token_issuers::findings(channel.clone()).await);
+        findings.extend(federation::findings(channel, now).await);
+        notices::add_cluster_notices(
+            &mut findings,
+            &status,
+            &DaemonRole::Server.stop_command(path),
+        );
+        if local_config_and_kek_hint.is_some() {
+            return findings;
+        }
+        let mut members = status.members.iter();
+        let answers = members.find(|member| member.node_id == status.node_id);
+        let name = answers.map_or(CLUSTER_SUBJECT, |member| member.name.as_str());
+        let findings = findings.into_iter();
+        findings
+            .map(|one| one.about_unless_cluster_wide(name).for_another_machine())
+            .collect()
+    })
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_verifier::search::read_leaves_between;
@@ -37,89 +38,93 @@ pub struct Assessment {
 
 impl Assessment {
     /// Runs the queries of the framework `kind`, in one pass over the audit events of the period.
-    pub async fn run(
-        kind: &str,
+    pub fn run<'a>(
+        kind: &'a str,
         period: Range<Timestamp>,
         now: Timestamp,
-        channel: &Channel,
-    ) -> Result<Self, Failure> {
-        let framework = load_framework(kind)?;
-        let facts = ClusterFacts::read(channel).await?;
-        let mut counts = LeafCounts::new();
-        let mut history = LogHistory::read(period.start, &facts, channel).await?;
-        read_leaves_between(period.clone(), channel, |leaf| {
-            history.observe(&leaf);
-            counts.observe(leaf);
-            Ok(())
-        })
-        .await?;
-        let prover = LogProver::connect(channel).await?;
-        let cluster = facts.cluster_wide.as_ref();
-        let development = cluster.map(|cluster| cluster.settings().development);
-        let mut warnings = history.warnings(&period, now);
-        if development == Some(true) {
-            warnings.insert(0, DEVELOPMENT_WARNING.to_owned());
-        }
-        let covered = history.covered(&period, now);
-        let has_log = covered.is_some();
-        let assess = |control| ControlAssessment::new(control, &facts, &counts, has_log, now);
-        let trust_domain = prover.origin().split('/').next().unwrap_or_default();
-        let report = Report {
-            format: FORMAT.to_owned(),
-            framework: framework.kind,
-            title: framework.title,
-            trust_domain: trust_domain.to_owned(),
-            development,
-            covered,
-            warnings,
-            since: period.start.to_string(),
-            until: period.end.to_string(),
-            made_at: now.to_string(),
-            made_by: facts.caller.clone(),
-            scope: facts.describe_scope(),
-            leaves: counts.leaves,
-            access: cluster.map_or_else(Vec::new, |cluster| list_access(cluster, now)),
-            names: names_in_report(&facts, &counts),
-            controls: framework.controls.iter().map(assess).collect(),
-            samples: Vec::new(),
-            log_origin: prover.origin().to_owned(),
-            vkey: prover.vkey().to_owned(),
-            checkpoint: String::new(),
-        };
-        Ok(Self {
-            report,
-            counts,
-            prover,
+        channel: &'a Channel,
+    ) -> BoxFuture<'a, Result<Self, Failure>> {
+        Box::pin(async move {
+            let framework = load_framework(kind)?;
+            let facts = ClusterFacts::read(channel).await?;
+            let mut counts = LeafCounts::new();
+            let mut history = LogHistory::read(period.start, &facts, channel).await?;
+            read_leaves_between(period.clone(), channel, |leaf| {
+                history.observe(&leaf);
+                counts.observe(leaf);
+                Ok(())
+            })
+            .await?;
+            let prover = LogProver::connect(channel).await?;
+            let cluster = facts.cluster_wide.as_ref();
+            let development = cluster.map(|cluster| cluster.settings().development);
+            let mut warnings = history.warnings(&period, now);
+            if development == Some(true) {
+                warnings.insert(0, DEVELOPMENT_WARNING.to_owned());
+            }
+            let covered = history.covered(&period, now);
+            let has_log = covered.is_some();
+            let assess = |control| ControlAssessment::new(control, &facts, &counts, has_log, now);
+            let trust_domain = prover.origin().split('/').next().unwrap_or_default();
+            let report = Report {
+                format: FORMAT.to_owned(),
+                framework: framework.kind,
+                title: framework.title,
+                trust_domain: trust_domain.to_owned(),
+                development,
+                covered,
+                warnings,
+                since: period.start.to_string(),
+                until: period.end.to_string(),
+                made_at: now.to_string(),
+                made_by: facts.caller.clone(),
+                scope: facts.describe_scope(),
+                leaves: counts.leaves,
+                access: cluster.map_or_else(Vec::new, |cluster| list_access(cluster, now)),
+                names: names_in_report(&facts, &counts),
+                controls: framework.controls.iter().map(assess).collect(),
+                samples: Vec::new(),
+                log_origin: prover.origin().to_owned(),
+                vkey: prover.vkey().to_owned(),
+                checkpoint: String::new(),
+            };
+            Ok(Self {
+                report,
+                counts,
+                prover,
+            })
         })
     }
 
     /// Adds the samples with their proofs, records the report in the audit log, and returns the sealed file.
-    pub async fn seal(mut self, format: FileFormat) -> Result<String, Failure> {
-        let report = &mut self.report;
-        report.samples = self.prover.prove(self.counts.samples()).await?;
-        // Proof generation may have waited for a newer checkpoint.
-        report.checkpoint = self.prover.checkpoint().to_owned();
-        for result in report
-            .controls
-            .iter_mut()
-            .flat_map(|control| &mut control.query_results)
-        {
-            let matches = self.counts.get(&result.query).into_iter();
-            result.leaves = matches
-                .flat_map(|(_, found)| &found.samples)
-                .map(|leaf| leaf.index)
-                .collect();
-        }
-        let (document, embedding) = match format {
-            FileFormat::Html => (html::to_html(report)?, seal::HTML),
-            FileFormat::Json => (report.to_json()?, seal::JSON),
-        };
-        let content = embedding.strip_document_end(&document);
-        let proof = self
-            .prover
-            .record_report(&report.framework, content)
-            .await?;
-        embedding.embed_proof(content, &proof)
+    pub fn seal(mut self, format: FileFormat) -> BoxFuture<'static, Result<String, Failure>> {
+        Box::pin(async move {
+            let report = &mut self.report;
+            report.samples = self.prover.prove(self.counts.samples()).await?;
+            // Proof generation may have waited for a newer checkpoint.
+            report.checkpoint = self.prover.checkpoint().to_owned();
+            for result in report
+                .controls
+                .iter_mut()
+                .flat_map(|control| &mut control.query_results)
+            {
+                let matches = self.counts.get(&result.query).into_iter();
+                result.leaves = matches
+                    .flat_map(|(_, found)| &found.samples)
+                    .map(|leaf| leaf.index)
+                    .collect();
+            }
+            let (document, embedding) = match format {
+                FileFormat::Html => (html::to_html(report)?, seal::HTML),
+                FileFormat::Json => (report.to_json()?, seal::JSON),
+            };
+            let content = embedding.strip_document_end(&document);
+            let proof = self
+                .prover
+                .record_report(&report.framework, content)
+                .await?;
+            embedding.embed_proof(content, &proof)
+        })
     }
 }
 

@@ -7,6 +7,7 @@ mod algorithm;
 
 use std::collections::BTreeMap;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
@@ -58,22 +59,25 @@ pub struct CryptoInventory {
 }
 
 impl CryptoInventory {
-    pub async fn read(channel: &Channel) -> Result<Self, Failure> {
-        let facts = ClusterFacts::read(channel).await?;
-        let cluster = facts.cluster_wide.ok_or_else(|| {
-            let what = "listing the cluster's keys requires a cluster-wide role";
-            Failure::new("MM-3011", Exit::Denied, what).with_next_step(
-                "ask an operator with the role `auditor`, or run the command on a server",
-            )
-        })?;
-        let mut audit = AuditClient::new(channel.clone());
-        let log = send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
-        let development = cluster.settings().development;
-        let development = development.then_some(DEVELOPMENT_WARNING);
-        Ok(Self {
-            notes: development.into_iter().chain(LIMITS).collect(),
-            keys: keys_in_use(&cluster, &log.origin, &log.vkey),
-            trust_domain: cluster.status.trust_domain,
+    pub fn read(channel: &Channel) -> BoxFuture<'_, Result<Self, Failure>> {
+        Box::pin(async move {
+            let facts = ClusterFacts::read(channel).await?;
+            let cluster = facts.cluster_wide.ok_or_else(|| {
+                let what = "listing the cluster's keys requires a cluster-wide role";
+                Failure::new("MM-3011", Exit::Denied, what).with_next_step(
+                    "ask an operator with the role `auditor`, or run the command on a server",
+                )
+            })?;
+            let mut audit = AuditClient::new(channel.clone());
+            let log =
+                send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
+            let development = cluster.settings().development;
+            let development = development.then_some(DEVELOPMENT_WARNING);
+            Ok(Self {
+                notes: development.into_iter().chain(LIMITS).collect(),
+                keys: keys_in_use(&cluster, &log.origin, &log.vkey),
+                trust_domain: cluster.status.trust_domain,
+            })
         })
     }
 

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
@@ -56,21 +57,25 @@ pub struct ClusterWideFacts {
 }
 
 impl ClusterFacts {
-    pub async fn read(channel: &Channel) -> Result<Self, Failure> {
-        let mut client = SignInClient::new(channel.clone());
-        let response = client.who_am_i(signin::WhoAmIRequest {});
-        let me = send_request("identify the caller", response).await?;
-        let mut client = ClusterClient::new(channel.clone());
-        let cluster_wide = match client.get_status(cluster::GetStatusRequest {}).await {
-            Ok(status) => Some(ClusterWideFacts::read(channel, status.into_inner()).await?),
-            Err(status) if status.code() == Code::PermissionDenied => None,
-            Err(status) => return Err(Failure::from_status("read the cluster's status", &status)),
-        };
-        Ok(Self {
-            caller: me.caller,
-            caller_name: me.name,
-            roles: me.roles,
-            cluster_wide,
+    pub fn read(channel: &Channel) -> BoxFuture<'_, Result<Self, Failure>> {
+        Box::pin(async move {
+            let mut client = SignInClient::new(channel.clone());
+            let response = client.who_am_i(signin::WhoAmIRequest {});
+            let me = send_request("identify the caller", response).await?;
+            let mut client = ClusterClient::new(channel.clone());
+            let cluster_wide = match client.get_status(cluster::GetStatusRequest {}).await {
+                Ok(status) => Some(ClusterWideFacts::read(channel, status.into_inner()).await?),
+                Err(status) if status.code() == Code::PermissionDenied => None,
+                Err(status) => {
+                    return Err(Failure::from_status("read the cluster's status", &status));
+                }
+            };
+            Ok(Self {
+                caller: me.caller,
+                caller_name: me.name,
+                roles: me.roles,
+                cluster_wide,
+            })
         })
     }
 

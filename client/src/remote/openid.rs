@@ -16,6 +16,8 @@ use mintmark_runtime::http::web::WebClient;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use crate::BoxFuture;
+
 /// Timeout per request.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum response size in bytes. An ID token can list hundreds of groups.
@@ -82,35 +84,39 @@ impl fmt::Display for ProviderRefusal {
     }
 }
 
-pub async fn request_tokens(
-    host: &Host,
-    endpoint: &str,
-    fields: &[(&str, &str)],
-) -> Result<ProviderTokens, TokenError> {
-    let address: WebAddress = endpoint
-        .parse()
-        .map_err(|error| TokenError::Unreachable(format!("its address {error}")))?;
-    let web = WebClient {
-        host: host.clone(),
-        timeout: TIMEOUT,
-        response_bytes_max: ANSWER_MAX,
-    };
-    let answer = web.post_form(&address, fields).await;
-    let answer = answer.map_err(|error| TokenError::Unreachable(describe_with_causes(&error)))?;
-    let (status, body) = (answer.status(), answer.into_body());
-    if status == StatusCode::OK {
-        let tokens = serde_json::from_slice(&body);
-        // The serde error could contain part of a token.
-        return tokens
-            .map_err(|_| TokenError::Unreachable("its response contains no tokens".to_owned()));
-    }
-    let is_busy = matches!(
-        status,
-        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS
-    );
-    Err(match serde_json::from_slice::<ProviderRefusal>(&body) {
-        Ok(refusal) if status.is_client_error() && !is_busy => TokenError::Refused(refusal),
-        _ => TokenError::Unreachable(format!("it answers {status}")),
+pub fn request_tokens<'a>(
+    host: &'a Host,
+    endpoint: &'a str,
+    fields: &'a [(&'a str, &'a str)],
+) -> BoxFuture<'a, Result<ProviderTokens, TokenError>> {
+    Box::pin(async move {
+        let address: WebAddress = endpoint
+            .parse()
+            .map_err(|error| TokenError::Unreachable(format!("its address {error}")))?;
+        let web = WebClient {
+            host: host.clone(),
+            timeout: TIMEOUT,
+            response_bytes_max: ANSWER_MAX,
+        };
+        let answer = web.post_form(&address, fields).await;
+        let answer =
+            answer.map_err(|error| TokenError::Unreachable(describe_with_causes(&error)))?;
+        let (status, body) = (answer.status(), answer.into_body());
+        if status == StatusCode::OK {
+            let tokens = serde_json::from_slice(&body);
+            // The serde error could contain part of a token.
+            return tokens.map_err(|_| {
+                TokenError::Unreachable("its response contains no tokens".to_owned())
+            });
+        }
+        let is_busy = matches!(
+            status,
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS
+        );
+        Err(match serde_json::from_slice::<ProviderRefusal>(&body) {
+            Ok(refusal) if status.is_client_error() && !is_busy => TokenError::Refused(refusal),
+            _ => TokenError::Unreachable(format!("it answers {status}")),
+        })
     })
 }
 

@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 
 use super::contexts::{ContextName, Contexts, SavedTrust};
 use super::{StoredContext, no_answer};
+use crate::BoxFuture;
 use crate::connect::channel_options;
 use crate::failover::StaggeredProbes;
 use crate::failure::{Exit, Failure};
@@ -49,31 +50,34 @@ pub struct BundleStatementRequest<'a> {
 
 impl BundleStatementRequest<'_> {
     /// Returns the first valid trust-domain key statement received from any server.
-    pub async fn send(&self, host: &Host) -> Result<VerifiedStatement, Failure> {
-        let mut silent = Vec::new();
-        let mut refused = None;
-        let servers = self.servers.iter();
-        let probes =
-            servers.map(|server| async move { (server, self.ask_one(server, host).await) });
-        let mut probes = StaggeredProbes::new(probes);
-        while let Some((server, response)) = probes.next().await {
-            match response? {
-                Ok(statement) => return Ok(statement),
-                Err(StatementError::NoAnswer(status)) => {
-                    silent.push((
-                        server,
-                        mintmark_runtime::grpc::status::describe_with_causes(&status),
-                    ));
+    pub fn send<'a>(&'a self, host: &'a Host) -> BoxFuture<'a, Result<VerifiedStatement, Failure>> {
+        Box::pin(async move {
+            let mut silent = Vec::new();
+            let mut refused = None;
+            let servers = self.servers.iter();
+            let probes =
+                servers.map(|server| async move { (server, self.ask_one(server, host).await) });
+            let mut probes = StaggeredProbes::new(probes);
+            while let Some((server, response)) = probes.next().await {
+                match response? {
+                    Ok(statement) => return Ok(statement),
+                    Err(StatementError::NoAnswer(status)) => {
+                        silent.push((
+                            server,
+                            mintmark_runtime::grpc::status::describe_with_causes(&status),
+                        ));
+                    }
+                    Err(error) => refused = Some((server, describe_with_causes(&error))),
                 }
-                Err(error) => refused = Some((server, describe_with_causes(&error))),
             }
-        }
-        let Some((server, why)) = refused else {
-            return Err(no_answer(&silent));
-        };
-        let domain = self.trust_domain;
-        let what = format!("{server} does not belong to the trust domain {domain} with this pin");
-        Err(Failure::new("MM-3623", Exit::Unhealthy, what).with_reason(why))
+            let Some((server, why)) = refused else {
+                return Err(no_answer(&silent));
+            };
+            let domain = self.trust_domain;
+            let what =
+                format!("{server} does not belong to the trust domain {domain} with this pin");
+            Err(Failure::new("MM-3623", Exit::Unhealthy, what).with_reason(why))
+        })
     }
 
     async fn ask_one(
@@ -118,45 +122,47 @@ pub struct CurrentTrust {
 }
 
 /// Returns the authorities of a context's cluster, from the cache or from its servers.
-pub async fn load_or_fetch_trust(
-    named_cluster: &StoredContext,
-    servers: &[Address],
+pub fn load_or_fetch_trust<'a>(
+    named_cluster: &'a StoredContext,
+    servers: &'a [Address],
     force_refresh: bool,
-    host: &Host,
-) -> Result<CurrentTrust, Failure> {
-    let StoredContext {
-        contexts,
-        name,
-        cluster,
-    } = named_cluster;
-    let trusted = contexts.load_trust(name)?;
-    let now = host.clock.now();
-    let asked_at = Timestamp::from_unix_secs(trusted.asked_at);
-    let is_recent = asked_at <= now && now < asked_at.saturating_add(BUNDLE_CACHE_TTL);
-    if is_recent && !force_refresh {
-        let read =
-            ClusterAuthorities::from_document(&cluster.trust_domain, trusted.bundle.as_bytes());
-        if let Ok((trust, _)) = read {
-            let authorities = Arc::new(trust);
-            let is_fresh = false;
-            return Ok(CurrentTrust {
-                authorities,
-                is_fresh,
-            });
+    host: &'a Host,
+) -> BoxFuture<'a, Result<CurrentTrust, Failure>> {
+    Box::pin(async move {
+        let StoredContext {
+            contexts,
+            name,
+            cluster,
+        } = named_cluster;
+        let trusted = contexts.load_trust(name)?;
+        let now = host.clock.now();
+        let asked_at = Timestamp::from_unix_secs(trusted.asked_at);
+        let is_recent = asked_at <= now && now < asked_at.saturating_add(BUNDLE_CACHE_TTL);
+        if is_recent && !force_refresh {
+            let read =
+                ClusterAuthorities::from_document(&cluster.trust_domain, trusted.bundle.as_bytes());
+            if let Ok((trust, _)) = read {
+                let authorities = Arc::new(trust);
+                let is_fresh = false;
+                return Ok(CurrentTrust {
+                    authorities,
+                    is_fresh,
+                });
+            }
         }
-    }
-    let asked = BundleStatementRequest {
-        servers,
-        trust_domain: &cluster.trust_domain,
-        pin: cluster.pin,
-        min_position: trusted.position,
-    };
-    let statement = asked.send(host).await?;
-    // If the cache is not writable, the next command fetches again.
-    let _ = save_trust(contexts, name, &statement, now);
-    Ok(CurrentTrust {
-        authorities: statement.trust,
-        is_fresh: true,
+        let asked = BundleStatementRequest {
+            servers,
+            trust_domain: &cluster.trust_domain,
+            pin: cluster.pin,
+            min_position: trusted.position,
+        };
+        let statement = asked.send(host).await?;
+        // If the cache is not writable, the next command fetches again.
+        let _ = save_trust(contexts, name, &statement, now);
+        Ok(CurrentTrust {
+            authorities: statement.trust,
+            is_fresh: true,
+        })
     })
 }
 

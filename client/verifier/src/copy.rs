@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mintmark_client::BoxFuture;
 use mintmark_client::context::ClientContext;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_records::erased::is_erased;
@@ -32,32 +33,34 @@ pub struct LogCopy {
 
 /// Creates or updates the copy in `directory`. If the copy already contains events, new events are added even if
 /// `with_leaves` is not set.
-pub async fn copy_log(
-    source: &LogSource,
-    verifier: &NoteVerifier,
-    directory: &Path,
+pub fn copy_log<'a>(
+    source: &'a LogSource,
+    verifier: &'a NoteVerifier,
+    directory: &'a Path,
     with_leaves: bool,
-    context: &ClientContext,
-) -> Result<LogCopy, Failure> {
-    let folder = LogFolder {
-        disk: Arc::clone(&context.host.disk),
-        path: directory.to_owned(),
-    };
-    let mut log = SignedLog::open(source, verifier).await?;
-    let before = check_older(&folder, &log, verifier).await?;
-    let has_leaves = folder.disk.exists(&directory.join(LEAF_BUNDLES_DIR));
-    let copier = LogCopier {
-        with_leaves: with_leaves || has_leaves.unwrap_or(false),
-        folder,
-        context,
-    };
-    copier.write_tiles(&mut log).await?;
-    copier.write(CHECKPOINT_PATH, log.note.as_bytes())?;
-    Ok(LogCopy {
-        origin: log.checkpoint.origin.clone(),
-        leaves: log.size(),
-        new_leaves: log.size().saturating_sub(before),
-        with_leaves: copier.with_leaves,
+    context: &'a ClientContext,
+) -> BoxFuture<'a, Result<LogCopy, Failure>> {
+    Box::pin(async move {
+        let folder = LogFolder {
+            disk: Arc::clone(&context.host.disk),
+            path: directory.to_owned(),
+        };
+        let mut log = SignedLog::open(source, verifier).await?;
+        let before = check_older(&folder, &log, verifier).await?;
+        let has_leaves = folder.disk.exists(&directory.join(LEAF_BUNDLES_DIR));
+        let copier = LogCopier {
+            with_leaves: with_leaves || has_leaves.unwrap_or(false),
+            folder,
+            context,
+        };
+        copier.write_tiles(&mut log).await?;
+        copier.write(CHECKPOINT_PATH, log.note.as_bytes())?;
+        Ok(LogCopy {
+            origin: log.checkpoint.origin.clone(),
+            leaves: log.size(),
+            new_leaves: log.size().saturating_sub(before),
+            with_leaves: copier.with_leaves,
+        })
     })
 }
 

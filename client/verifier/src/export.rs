@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_tlog::checked_tiles::{edge_tiles, tile_containing_node};
@@ -21,17 +22,19 @@ use crate::signed_log::{LeafContents, SignedLog, tampered_log_error};
 const LEAVES_MAX: u64 = 400_000;
 
 /// Returns the indexes of the leaves in a period, and the files that contain those leaves and their proofs.
-pub async fn collect_period(
-    source: &LogSource,
-    verifier: &NoteVerifier,
+pub fn collect_period<'a>(
+    source: &'a LogSource,
+    verifier: &'a NoteVerifier,
     period: Range<Timestamp>,
-) -> Result<(Range<u64>, FilesByName), Failure> {
-    let mut log = SignedLog::open(source, verifier).await?;
-    let start = first_leaf_since(&mut log, period.start).await?;
-    let range = start..first_leaf_since(&mut log, period.end).await?.max(start);
-    check_count(range.end.saturating_sub(range.start))?;
-    let files = part_of_log(&mut log, &range).await?;
-    Ok((range, files))
+) -> BoxFuture<'a, Result<(Range<u64>, FilesByName), Failure>> {
+    Box::pin(async move {
+        let mut log = SignedLog::open(source, verifier).await?;
+        let start = first_leaf_since(&mut log, period.start).await?;
+        let range = start..first_leaf_since(&mut log, period.end).await?.max(start);
+        check_count(range.end.saturating_sub(range.start))?;
+        let files = part_of_log(&mut log, &range).await?;
+        Ok((range, files))
+    })
 }
 
 /// Rejects an export that would be too large to read back.

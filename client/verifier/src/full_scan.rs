@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
@@ -14,51 +15,56 @@ use mintmark_proto::mintmark::audit::v1 as wire;
 use crate::leaf;
 use crate::server::Client;
 
+/// A trait object, so that a search is compiled once and not for each caller.
+pub type OnLeaf<'a> = &'a mut (dyn FnMut(wire::Leaf) -> Result<(), Failure> + Send);
+
 /// Calls `on_leaf` for each matching leaf.
-pub async fn scan_leaves(
+pub fn scan_leaves(
     mut client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
-    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let (limit, from_end) = (query.limit, query.from_end);
-    let query = LeafQuery::from(query);
-    let request = wire::GetLogInfoRequest {};
-    let info = consistency
-        .send_request("read the log", request, |request| {
-            client.get_log_info(request)
-        })
-        .await?;
-    let start = match query.since_ms() {
-        i64::MIN => 0,
-        since => first_since(&mut client, since, info.size).await?,
-    };
-    if start >= info.size {
-        return Ok(());
-    }
-    let mut left = if limit == 0 { u64::MAX } else { limit };
-    let mut last = VecDeque::new();
-    let request = range(start, info.size.saturating_sub(start));
-    let mut stream = send_request("read the log", client.tail(request)).await?;
-    while let Some(message) = next(&mut stream).await? {
-        for (index, bytes) in (message.first_index..).zip(&message.leaves) {
-            let leaf = leaf::read_leaf_at(index, bytes)?;
-            if leaf.time_ms >= query.until_ms() || left == 0 {
-                return last.into_iter().try_for_each(on_leaf);
-            }
-            if !query.matches(&leaf) {
-                continue;
-            }
-            if from_end {
-                last.push_front(leaf);
-                last.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
-            } else {
-                left = left.saturating_sub(1);
-                on_leaf(leaf)?;
+    on_leaf: OnLeaf<'_>,
+) -> BoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let (limit, from_end) = (query.limit, query.from_end);
+        let query = LeafQuery::from(query);
+        let request = wire::GetLogInfoRequest {};
+        let info = consistency
+            .send_request("read the log", request, |request| {
+                client.get_log_info(request)
+            })
+            .await?;
+        let start = match query.since_ms() {
+            i64::MIN => 0,
+            since => first_since(&mut client, since, info.size).await?,
+        };
+        if start >= info.size {
+            return Ok(());
+        }
+        let mut left = if limit == 0 { u64::MAX } else { limit };
+        let mut last = VecDeque::new();
+        let request = range(start, info.size.saturating_sub(start));
+        let mut stream = send_request("read the log", client.tail(request)).await?;
+        while let Some(message) = next(&mut stream).await? {
+            for (index, bytes) in (message.first_index..).zip(&message.leaves) {
+                let leaf = leaf::read_leaf_at(index, bytes)?;
+                if leaf.time_ms >= query.until_ms() || left == 0 {
+                    return last.into_iter().try_for_each(on_leaf);
+                }
+                if !query.matches(&leaf) {
+                    continue;
+                }
+                if from_end {
+                    last.push_front(leaf);
+                    last.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
+                } else {
+                    left = left.saturating_sub(1);
+                    on_leaf(leaf)?;
+                }
             }
         }
-    }
-    last.into_iter().try_for_each(on_leaf)
+        last.into_iter().try_for_each(on_leaf)
+    })
 }
 
 fn range(start: u64, limit: u64) -> wire::TailRequest {

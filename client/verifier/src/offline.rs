@@ -6,6 +6,7 @@
 use std::ops::Range;
 use std::path::Path;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::context::ClientContext;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::audit::v1 as wire;
@@ -16,6 +17,7 @@ use mintmark_tlog::offline::OfflineProof;
 use mintmark_tlog::tile::TILE_WIDTH;
 use mintmark_tlog::{Checkpoint, leaf_hash};
 
+use crate::full_scan::OnLeaf;
 use crate::log_source::LogSource;
 use crate::logged_svid::LoggedSvid;
 use crate::signed_log::{LeafContents, SignedLog, tampered_log_error, verify_checkpoint};
@@ -112,75 +114,77 @@ pub struct VerifiedLog {
 }
 
 /// Verifies a copy of the log or the files of an evidence archive, and calls `on_leaf` for each verified leaf.
-pub async fn verify_log(
-    source: &LogSource,
+pub fn verify_log<'a>(
+    source: &'a LogSource,
     expected: ExpectedLeaves,
-    options: VerifyOptions<'_>,
-    verifier: &NoteVerifier,
-    quorum: &WitnessQuorum,
-    context: &ClientContext,
-    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
-) -> Result<VerifiedLog, Failure> {
-    let mut log = SignedLog::open(source, verifier).await?;
-    let held = expected.range.clone();
-    log.available_leaves = held.clone();
-    let witnesses = quorum.check(&log.note, verifier)?;
-    if let Some(file) = options.seen {
-        check_seen(&log, file, verifier, context).await?;
-    }
-    let size = log.size().min(held.end);
-    let from = options.from.unwrap_or(held.start);
-    if from < held.start || (from >= size && options.from.is_some()) {
-        let what = format!("event {from} is not in {}", source.display_name());
-        return Err(
-            Failure::new("MM-3504", Exit::NotFound, what).with_next_step(format!(
-                "choose an index that is at least {} and less than {size}",
-                held.start
-            )),
-        );
-    }
-    let end = size.min(from.saturating_add(options.limit.unwrap_or(u64::MAX)));
-    let tiles = match from < end {
-        true => from / TILE_WIDTH..end.div_ceil(TILE_WIDTH),
-        false => 0..0,
-    };
-    let wanted = match source {
-        // An evidence file must contain every leaf in its range, whereas a copy may omit leaves.
-        LogSource::InMemoryFiles(_) => LeafContents::Required,
-        _ => LeafContents::IfAvailable,
-    };
-    let (mut read, mut has_incident) = (0_u64, false);
-    log.read(tiles, wanted, |tile| {
-        for (index, bytes) in tile.leaves() {
-            if !(from..end).contains(&index) {
-                continue;
-            }
-            let leaf = leaf::read_leaf_at(index, bytes)?;
-            read = read.saturating_add(u64::from(!is_erased(bytes)));
-            has_incident |= expected.is_of_incident(&leaf);
-            on_leaf(leaf)?;
+    options: VerifyOptions<'a>,
+    verifier: &'a NoteVerifier,
+    quorum: &'a WitnessQuorum,
+    context: &'a ClientContext,
+    on_leaf: OnLeaf<'a>,
+) -> BoxFuture<'a, Result<VerifiedLog, Failure>> {
+    Box::pin(async move {
+        let mut log = SignedLog::open(source, verifier).await?;
+        let held = expected.range.clone();
+        log.available_leaves = held.clone();
+        let witnesses = quorum.check(&log.note, verifier)?;
+        if let Some(file) = options.seen {
+            check_seen(&log, file, verifier, context).await?;
         }
-        Ok(())
-    })
-    .await?;
-    let is_all = (from, end) == (held.start, size);
-    if expected.incident.is_some() && is_all && !has_incident {
-        return Err(
-            tampered_log_error(format!("{} was changed", evidence::INCIDENT_FILE))
-                .with_reason("the log has a different record of this incident"),
-        );
-    }
-    if let Some(file) = options.seen {
-        context.write(file, &log.note, MODE_PUBLIC)?;
-    }
-    Ok(VerifiedLog {
-        checkpoint: log.checkpoint.clone(),
-        from,
-        checked: end.saturating_sub(from),
-        with_leaves: read > 0,
-        only_hashes: end.saturating_sub(from).saturating_sub(read),
-        incident: has_incident,
-        witnesses,
+        let size = log.size().min(held.end);
+        let from = options.from.unwrap_or(held.start);
+        if from < held.start || (from >= size && options.from.is_some()) {
+            let what = format!("event {from} is not in {}", source.display_name());
+            return Err(
+                Failure::new("MM-3504", Exit::NotFound, what).with_next_step(format!(
+                    "choose an index that is at least {} and less than {size}",
+                    held.start
+                )),
+            );
+        }
+        let end = size.min(from.saturating_add(options.limit.unwrap_or(u64::MAX)));
+        let tiles = match from < end {
+            true => from / TILE_WIDTH..end.div_ceil(TILE_WIDTH),
+            false => 0..0,
+        };
+        let wanted = match source {
+            // An evidence file must contain every leaf in its range, whereas a copy may omit leaves.
+            LogSource::InMemoryFiles(_) => LeafContents::Required,
+            _ => LeafContents::IfAvailable,
+        };
+        let (mut read, mut has_incident) = (0_u64, false);
+        log.read(tiles, wanted, |tile| {
+            for (index, bytes) in tile.leaves() {
+                if !(from..end).contains(&index) {
+                    continue;
+                }
+                let leaf = leaf::read_leaf_at(index, bytes)?;
+                read = read.saturating_add(u64::from(!is_erased(bytes)));
+                has_incident |= expected.is_of_incident(&leaf);
+                on_leaf(leaf)?;
+            }
+            Ok(())
+        })
+        .await?;
+        let is_all = (from, end) == (held.start, size);
+        if expected.incident.is_some() && is_all && !has_incident {
+            return Err(
+                tampered_log_error(format!("{} was changed", evidence::INCIDENT_FILE))
+                    .with_reason("the log has a different record of this incident"),
+            );
+        }
+        if let Some(file) = options.seen {
+            context.write(file, &log.note, MODE_PUBLIC)?;
+        }
+        Ok(VerifiedLog {
+            checkpoint: log.checkpoint.clone(),
+            from,
+            checked: end.saturating_sub(from),
+            with_leaves: read > 0,
+            only_hashes: end.saturating_sub(from).saturating_sub(read),
+            incident: has_incident,
+            witnesses,
+        })
     })
 }
 

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
@@ -32,88 +33,93 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const RECENT_SVID_AGE: Duration = Duration::from_secs(60);
 
 /// Returns a verified inclusion proof for an SVID. If the SVID was just issued, waits for the next checkpoint.
-pub async fn prove_svid(
-    source: &LogSource,
-    verifier: &NoteVerifier,
-    svid: &LoggedSvid,
+pub fn prove_svid<'a>(
+    source: &'a LogSource,
+    verifier: &'a NoteVerifier,
+    svid: &'a LoggedSvid,
     now: Timestamp,
-) -> Result<OfflineProof, Failure> {
-    let is_new = now.since(svid.valid_from) < RECENT_SVID_AGE;
-    let (mut searched, mut erased) = (0, ErasedLeaves::default());
-    for _ in 0..if is_new { POLLS_MAX } else { 1 } {
-        let mut log = SignedLog::open(source, verifier).await?;
-        if let Some((index, leaf)) = find(&mut log, svid, searched, &mut erased).await? {
-            let proof = OfflineProof {
-                extra: leaf,
-                index,
-                hashes: log.prove_inclusion(index).await?,
-                checkpoint: log.note.clone(),
-            };
-            let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
-            verified.map_err(|e| tampered_log_error("the proof does not verify").with_cause(&e))?;
-            return Ok(proof);
+) -> BoxFuture<'a, Result<OfflineProof, Failure>> {
+    Box::pin(async move {
+        let is_new = now.since(svid.valid_from) < RECENT_SVID_AGE;
+        let (mut searched, mut erased) = (0, ErasedLeaves::default());
+        for _ in 0..if is_new { POLLS_MAX } else { 1 } {
+            let mut log = SignedLog::open(source, verifier).await?;
+            if let Some((index, leaf)) = find(&mut log, svid, searched, &mut erased).await? {
+                let proof = OfflineProof {
+                    extra: leaf,
+                    index,
+                    hashes: log.prove_inclusion(index).await?,
+                    checkpoint: log.note.clone(),
+                };
+                let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
+                verified
+                    .map_err(|e| tampered_log_error("the proof does not verify").with_cause(&e))?;
+                return Ok(proof);
+            }
+            searched = log.size();
+            if is_new {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
         }
-        searched = log.size();
-        if is_new {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
-    if erased.count > 0 {
-        let file = svid.file.display();
-        let what = format!("cannot determine whether {file} is in the log");
-        return Err(Failure::new("MM-3504", Exit::NotFound, what)
+        if erased.count > 0 {
+            let file = svid.file.display();
+            let what = format!("cannot determine whether {file} is in the log");
+            return Err(Failure::new("MM-3504", Exit::NotFound, what)
             .with_reason(format!(
                 "events from the time of its issuance were erased or lost ({} in total); only their hashes remain",
                 erased.count
             ))
             .with_next_step("look for an older proof, copy or export; `mintmark cluster settings` shows the retention periods"));
-    }
-    let what = format!("{} is not in the log", svid.file.display());
-    let failure = Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
-        "none of the {searched} events searched in {} records its issuance",
-        verifier.name()
-    ));
-    Err(match is_new {
-        true => failure.with_next_step("it was issued just now: try again in a minute"),
-        false => failure,
+        }
+        let what = format!("{} is not in the log", svid.file.display());
+        let failure = Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
+            "none of the {searched} events searched in {} records its issuance",
+            verifier.name()
+        ));
+        Err(match is_new {
+            true => failure.with_next_step("it was issued just now: try again in a minute"),
+            false => failure,
+        })
     })
 }
 
 /// Returns an inclusion proof for a leaf in the cluster's log, and the log's key. Waits for the next checkpoint if
 /// necessary.
-pub async fn prove_leaf(
+pub fn prove_leaf(
     index: u64,
     channel: &Channel,
-) -> Result<(OfflineProof, NoteVerifier), Failure> {
-    let mut client = audit_client(channel);
-    let verifier = fetch_verifier_key(&mut client).await?;
-    let source = LogSource::Server(client, Consistency::default());
-    for _ in 0..POLLS_MAX {
-        let mut log = SignedLog::open(&source, &verifier).await?;
-        let mut found = None;
-        if index < log.size() {
-            log.read([index / TILE_WIDTH], LeafContents::Required, |tile| {
-                let mut leaves = tile.leaves();
-                found = leaves
-                    .find(|(at, _)| *at == index)
-                    .map(|(_, leaf)| leaf.to_vec());
-                Ok(())
-            })
-            .await?;
+) -> BoxFuture<'_, Result<(OfflineProof, NoteVerifier), Failure>> {
+    Box::pin(async move {
+        let mut client = audit_client(channel);
+        let verifier = fetch_verifier_key(&mut client).await?;
+        let source = LogSource::Server(client, Consistency::default());
+        for _ in 0..POLLS_MAX {
+            let mut log = SignedLog::open(&source, &verifier).await?;
+            let mut found = None;
+            if index < log.size() {
+                log.read([index / TILE_WIDTH], LeafContents::Required, |tile| {
+                    let mut leaves = tile.leaves();
+                    found = leaves
+                        .find(|(at, _)| *at == index)
+                        .map(|(_, leaf)| leaf.to_vec());
+                    Ok(())
+                })
+                .await?;
+            }
+            if let Some(leaf) = found {
+                let proof = OfflineProof {
+                    extra: leaf,
+                    index,
+                    hashes: log.prove_inclusion(index).await?,
+                    checkpoint: log.note.clone(),
+                };
+                return Ok((proof, verifier));
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        if let Some(leaf) = found {
-            let proof = OfflineProof {
-                extra: leaf,
-                index,
-                hashes: log.prove_inclusion(index).await?,
-                checkpoint: log.note.clone(),
-            };
-            return Ok((proof, verifier));
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-    let what = format!("no checkpoint includes event {index} yet");
-    Err(Failure::new("MM-3509", Exit::NotFound, what).with_next_step("try again in a minute"))
+        let what = format!("no checkpoint includes event {index} yet");
+        Err(Failure::new("MM-3509", Exit::NotFound, what).with_next_step("try again in a minute"))
+    })
 }
 
 /// Erased leaves that could have recorded the SVID.

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_events::query::trim_serial;
@@ -69,7 +70,7 @@ pub fn parse_serial(text: &str) -> Option<Vec<u8>> {
 pub async fn read_leaves_between(
     time_range: Range<Timestamp>,
     channel: &Channel,
-    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
 ) -> Result<(), Failure> {
     let query = wire::SearchRequest {
         since_ms: time_range.start.unix_millis(),
@@ -80,7 +81,7 @@ pub async fn read_leaves_between(
         audit_client(channel),
         query,
         Consistency::default(),
-        on_leaf,
+        &mut on_leaf,
     )
     .await
 }
@@ -90,45 +91,57 @@ pub async fn search_leaves(
     client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
-    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
 ) -> Result<(), Failure> {
     search_leaves_with_notice(client, query, consistency, || {}, on_leaf).await
 }
 
 /// Like [`search_leaves`], but calls `before_full_scan` if the search is going to be slow.
 pub async fn search_leaves_with_notice(
+    client: Client,
+    query: wire::SearchRequest,
+    consistency: Consistency,
+    before_full_scan: fn(),
+    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
+) -> Result<(), Failure> {
+    search(client, query, consistency, before_full_scan, &mut on_leaf).await
+}
+
+fn search(
     mut client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
     before_full_scan: fn(),
-    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let failed = |status: tonic::Status| {
-        consistency.add_no_quorum_hint(Failure::from_status("search the log", &status))
-    };
-    let started = async {
-        let mut stream = client
-            .search(consistency.to_request(query.clone()))
-            .await?
-            .into_inner();
-        let first = stream.message().await?;
-        Ok((stream, first))
-    };
-    let (mut stream, mut next) = match started.await {
-        Ok(started) => started,
-        Err(status) if lacks_index(&status) => {
-            before_full_scan();
-            return full_scan::scan_leaves(client, query, consistency, on_leaf).await;
+    on_leaf: full_scan::OnLeaf<'_>,
+) -> BoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let failed = |status: tonic::Status| {
+            consistency.add_no_quorum_hint(Failure::from_status("search the log", &status))
+        };
+        let started = async {
+            let mut stream = client
+                .search(consistency.to_request(query.clone()))
+                .await?
+                .into_inner();
+            let first = stream.message().await?;
+            Ok((stream, first))
+        };
+        let (mut stream, mut next) = match started.await {
+            Ok(started) => started,
+            Err(status) if lacks_index(&status) => {
+                before_full_scan();
+                return full_scan::scan_leaves(client, query, consistency, on_leaf).await;
+            }
+            Err(status) => return Err(failed(status)),
+        };
+        while let Some(message) = next {
+            for bytes in &message.leaves {
+                on_leaf(leaf::decode_search_result(bytes)?)?;
+            }
+            next = stream.message().await.map_err(failed)?;
         }
-        Err(status) => return Err(failed(status)),
-    };
-    while let Some(message) = next {
-        for bytes in &message.leaves {
-            on_leaf(leaf::decode_search_result(bytes)?)?;
-        }
-        next = stream.message().await.map_err(failed)?;
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 /// Older servers have no index, and a new server may still be building it.

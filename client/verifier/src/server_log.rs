@@ -1,5 +1,6 @@
 //! Verifies the whole log of a running server.
 
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
@@ -32,53 +33,55 @@ pub struct VerifiedServerLog {
 
 /// Recomputes the tree from all leaves, and checks it against the signed checkpoint and the root reported by the
 /// server.
-pub async fn verify_server_log(
+pub fn verify_server_log(
     mut client: Client,
     vkey: Option<String>,
     quorum: &WitnessQuorum,
     consistency: Consistency,
-) -> Result<VerifiedServerLog, Failure> {
-    let request = wire::GetCheckpointRequest {};
-    let checkpoint = consistency
-        .send_request("get the checkpoint", request, |request| {
-            client.get_checkpoint(request)
-        })
+) -> BoxFuture<'_, Result<VerifiedServerLog, Failure>> {
+    Box::pin(async move {
+        let request = wire::GetCheckpointRequest {};
+        let checkpoint = consistency
+            .send_request("get the checkpoint", request, |request| {
+                client.get_checkpoint(request)
+            })
+            .await?;
+        // Query the log info after fetching the checkpoint, and from the same server, so that the reported log is at least
+        // as long and as recent as the checkpoint.
+        let info = send_request(
+            "read the log",
+            client.get_log_info(wire::GetLogInfoRequest {}),
+        )
         .await?;
-    // Query the log info after fetching the checkpoint, and from the same server, so that the reported log is at least
-    // as long and as recent as the checkpoint.
-    let info = send_request(
-        "read the log",
-        client.get_log_info(wire::GetLogInfoRequest {}),
-    )
-    .await?;
-    let vkey = vkey.or_else(|| quorum.log_key().map(ToString::to_string));
-    let vkey_given = vkey.is_some();
-    let vkey = vkey.unwrap_or_else(|| info.vkey.clone());
-    let verifier = parse_verifier_key(&vkey)?;
-    let signed = Checkpoint::open(&checkpoint.note, &verifier)
-        .map_err(|e| broken("the checkpoint does not verify").with_cause(&e))?;
-    if signed.origin != info.origin {
-        return Err(
-            broken("the checkpoint belongs to a different log").with_reason(format!(
-                "it belongs to {}, but the server writes {}",
-                signed.origin, info.origin
-            )),
-        );
-    }
-    let witnesses = quorum.check(&checkpoint.note, &verifier)?;
-    let rebuilt = rebuild(client, &info, &signed).await?;
-    rebuilt.compare("the server's replicated state", &info.root)?;
-    let tree = &rebuilt.leaves;
-    Ok(VerifiedServerLog {
-        origin: info.origin,
-        vkey,
-        vkey_given,
-        leaves: tree.size(),
-        only_hashes: rebuilt.only_hashes,
-        lost: rebuilt.lost,
-        root: tree.root(),
-        checkpoint_size: signed.size,
-        witnesses,
+        let vkey = vkey.or_else(|| quorum.log_key().map(ToString::to_string));
+        let vkey_given = vkey.is_some();
+        let vkey = vkey.unwrap_or_else(|| info.vkey.clone());
+        let verifier = parse_verifier_key(&vkey)?;
+        let signed = Checkpoint::open(&checkpoint.note, &verifier)
+            .map_err(|e| broken("the checkpoint does not verify").with_cause(&e))?;
+        if signed.origin != info.origin {
+            return Err(
+                broken("the checkpoint belongs to a different log").with_reason(format!(
+                    "it belongs to {}, but the server writes {}",
+                    signed.origin, info.origin
+                )),
+            );
+        }
+        let witnesses = quorum.check(&checkpoint.note, &verifier)?;
+        let rebuilt = rebuild(client, &info, &signed).await?;
+        rebuilt.compare("the server's replicated state", &info.root)?;
+        let tree = &rebuilt.leaves;
+        Ok(VerifiedServerLog {
+            origin: info.origin,
+            vkey,
+            vkey_given,
+            leaves: tree.size(),
+            only_hashes: rebuilt.only_hashes,
+            lost: rebuilt.lost,
+            root: tree.root(),
+            checkpoint_size: signed.size,
+            witnesses,
+        })
     })
 }
 

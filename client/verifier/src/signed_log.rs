@@ -175,13 +175,23 @@ impl<'a> SignedLog<'a> {
         &mut self,
         tile_indexes: impl IntoIterator<Item = u64>,
         leaves: LeafContents,
-        mut on_tile: impl FnMut(TileLeaves<'_>) -> Result<(), Failure>,
+        mut on_tile: impl FnMut(TileLeaves<'_>) -> Result<(), Failure> + Send,
     ) -> Result<(), Failure> {
-        let source = self.source;
         let wanted: Vec<(u64, u16)> = tile_indexes
             .into_iter()
             .map(|n| (n, self.width(n)))
             .collect();
+        self.read_tiles(wanted, leaves, &mut on_tile).await
+    }
+
+    /// Takes the index and width of each tile. It is not generic, so that it is compiled once.
+    async fn read_tiles(
+        &mut self,
+        wanted: Vec<(u64, u16)>,
+        leaves: LeafContents,
+        on_tile: &mut (dyn FnMut(TileLeaves<'_>) -> Result<(), Failure> + Send),
+    ) -> Result<(), Failure> {
+        let source = self.source;
         let fetch = |(tile_index, width)| async move {
             let id = TileId {
                 level: TileLevel::Hashes(0),

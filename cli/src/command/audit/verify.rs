@@ -120,14 +120,20 @@ async fn verify_offline(
         limit: args.limit,
         seen: args.seen.as_deref(),
     };
-    let on_leaf = |leaf| {
+    let mut on_leaf = |leaf| {
         if args.print {
             print_leaf(leaf, context.output)?;
         }
         Ok(())
     };
     let log = verify_log(
-        &source, expected, options, &verifier, quorum, context, on_leaf,
+        &source,
+        expected,
+        options,
+        &verifier,
+        quorum,
+        context,
+        &mut on_leaf,
     )
     .await?;
     print_log(&log, args.print, context)

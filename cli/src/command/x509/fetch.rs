@@ -7,7 +7,7 @@ use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{Record, RetryWarnings, wait_until_output_closed};
 use mintmark_cli_common::record;
-use mintmark_client::connect::{REQUEST_TIMEOUT, with_waiting_notice};
+use mintmark_client::connect::{REQUEST_TIMEOUT, with_deadline};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::workload_api;
@@ -97,7 +97,7 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
     }
     let mut client = workload_api::client(&context.args, &context.host).await?;
     // The agent delays its response until it can issue a pending identity.
-    let update = tokio::time::timeout(REQUEST_TIMEOUT, with_waiting_notice(client.fetch_x509()))
+    let update = with_deadline(client.fetch_x509())
         .await
         .unwrap_or(Err(ClientError::Timeout(REQUEST_TIMEOUT)))
         .map_err(|e| workload_api_failure(FETCH_OPERATION_NAME, &e))?;
