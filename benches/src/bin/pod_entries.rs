@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 use benches::table::{format_ms, percentile, print_row};
 use ca_server::config::RawConfig;
 use ca_server::{RunningServer, Server};
+use mintmark_k8s::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_runtime::config::{ConfigFormat, parse};
 use mintmark_runtime::host::Host;
-use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_state::State;
 use serde_json::json;
 

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use mintmark_k8s::{KubernetesAccess, KubernetesClient, KubernetesError};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::{KubernetesAccess, KubernetesClient, KubernetesError};
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
@@ -181,8 +181,9 @@ mod tests {
     use axum::routing::{get, post};
     use axum::{Json, Router};
     use mintmark_identity::clock::Timestamp;
+    use mintmark_k8s::testing::FakeKubernetesApi;
     use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
-    use mintmark_runtime::testing::{FakeKubernetesApi, MemoryHost};
+    use mintmark_runtime::testing::MemoryHost;
     use serde_json::{Value, json};
 
     use super::*;

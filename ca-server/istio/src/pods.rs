@@ -3,10 +3,10 @@
 use mintmark_attestation::k8s_psat::objects::{
     Node, Review, ReviewRequest, ReviewSpec, TOKEN_REVIEWS_PATH,
 };
+use mintmark_k8s::{KubernetesError, is_object_name};
 use mintmark_kubernetes::clusters::Cluster;
 use mintmark_kubernetes::objects::Pod;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_runtime::kubernetes::{KubernetesError, is_object_name};
 use mintmark_runtime::request_log;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

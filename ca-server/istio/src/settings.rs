@@ -6,7 +6,7 @@ use std::fmt;
 use mintmark_identity::entry::is_dns_name;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_runtime::kubernetes::is_object_name;
+use mintmark_k8s::is_object_name;
 use serde::Deserialize;
 
 use crate::ProxyError;

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mintmark_attestation::k8s_psat::ConnectedClusters;
 use mintmark_attestation::k8s_psat::settings::ClusterSettings;
 use mintmark_consensus::Consensus;
+use mintmark_k8s::{KubernetesAccess, KubernetesClient};
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::{KubernetesAccess, KubernetesClient};
 use mintmark_state::{ConnectedCluster, State};
 
 use crate::settings::{ClusterName, KubeconfigDirectory, KubernetesSettings};

@@ -26,6 +26,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use mintmark_consensus::Consensus;
 use mintmark_consensus::ProposeError;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_k8s::KubernetesClient;
 use mintmark_proto::mintmark::raft::v1::update_entries::Update;
 use mintmark_proto::mintmark::raft::v1::{
     CreateEntries, DeleteEntries, ItemResult, Refusal, UpdateEntries, command,
@@ -33,7 +34,6 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::Entry;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::KubernetesClient;
 use mintmark_state::{ENTRY_BATCH_MAX, State};
 use tokio::time::MissedTickBehavior;
 

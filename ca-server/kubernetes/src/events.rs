@@ -1,9 +1,9 @@
 //! Records Kubernetes events, which `kubectl describe` shows for an object.
 
 use mintmark_identity::entropy::draw_u64;
+use mintmark_k8s::KubernetesClient;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::KubernetesClient;
 use serde::de::IgnoredAny;
 use serde_json::json;
 

@@ -14,10 +14,10 @@ use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl
 use mintmark_identity::partner_bundle::parse_bundle;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::{KubernetesClient, ObjectChange};
 use mintmark_proto::mintmark::raft::v1::{PutFederation, Refusal, RemoveFederation, command};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::{KubernetesClient, ObjectChange};
 use mintmark_state::{State, federation_manager, limit_skipped_keys};
 use serde::Deserialize;
 

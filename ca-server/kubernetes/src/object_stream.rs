@@ -8,10 +8,10 @@ use async_stream::stream;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use mintmark_identity::entropy::{Entropy, draw_u64};
+use mintmark_k8s::{KubernetesClient, ObjectChange};
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::job_failures::{JobFailures, ServerJob};
-use mintmark_runtime::kubernetes::{KubernetesClient, ObjectChange};
 use serde::de::DeserializeOwned;
 
 /// Initial and maximum backoff after an error.

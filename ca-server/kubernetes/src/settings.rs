@@ -8,8 +8,8 @@ use std::str::FromStr;
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::{KubernetesAccess, is_object_name};
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::{KubernetesAccess, is_object_name};
 use mintmark_runtime::network::Address;
 use serde::Deserialize;
 

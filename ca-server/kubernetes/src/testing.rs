@@ -1,11 +1,12 @@
 //! A server and a small Kubernetes API, for tests.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use mintmark_k8s::testing::{FakeKubernetesApi, FakeKubernetesObjects};
+use mintmark_k8s::{KubernetesAccess, KubernetesClient};
 use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat, command};
 use mintmark_proto::mintmark::state::v1::{Entry, Selector};
 use mintmark_runtime::job_failures::JobFailures;
-use mintmark_runtime::kubernetes::{KubernetesAccess, KubernetesClient};
-use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects, MemoryHost};
+use mintmark_runtime::testing::MemoryHost;
 use mintmark_signer::testing::{START_TIME, TestSigner};
 use mintmark_state::{FORMAT_NEWEST, FORMAT_RELEASE_0_3};
 use serde_json::{Value, json};

@@ -14,12 +14,12 @@ use mintmark_api::cluster::removal::wait_until_server_removed;
 use mintmark_attestation::server_pod::{count_replicas, pod_ordinal};
 use mintmark_consensus::Consensus;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::{KubernetesClient, KubernetesError};
 use mintmark_kubernetes::settings::{
     KubernetesSettings, ServerPodSettings, TRUST_DOMAIN_KEY_FIELD,
 };
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::{KubernetesClient, KubernetesError};
 use mintmark_runtime::network::Address;
 use mintmark_state::State;
 use serde::Deserialize;

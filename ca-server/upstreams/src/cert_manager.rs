@@ -11,12 +11,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use mintmark_identity::pem;
+use mintmark_k8s::{KubernetesAccess, KubernetesClient, KubernetesError, is_object_name};
 use mintmark_key_services::KeyContext;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::{
-    KubernetesAccess, KubernetesClient, KubernetesError, is_object_name,
-};
 use mintmark_signer::authority::upstream::{
     Pinned, SignedIntermediate, SigningRequest, UpstreamAuthority, UpstreamCause, UpstreamError,
 };

@@ -21,7 +21,6 @@ pub mod hardening;
 pub mod host;
 pub mod http;
 pub mod job_failures;
-pub mod kubernetes;
 pub mod metrics;
 pub mod network;
 pub mod platform;

@@ -11,9 +11,8 @@ use std::{
 use mintmark_identity::{
     secret::SecretBytes, statement::TrustDomainKeyPin, trust_domain::TrustDomain,
 };
-use mintmark_runtime::{
-    kubernetes::KubernetesEndpoint, network::Address, rate::Rate, telemetry::LogFormat,
-};
+use mintmark_k8s::KubernetesEndpoint;
+use mintmark_runtime::{network::Address, rate::Rate, telemetry::LogFormat};
 
 use super::RawConfig;
 use crate::{

@@ -7,9 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mintmark_runtime::{
-    kubernetes::KubernetesEndpoint, network::Address, tls::web::CertificateChecks,
-};
+use mintmark_k8s::KubernetesEndpoint;
+use mintmark_runtime::{network::Address, tls::web::CertificateChecks};
 use serde::{Deserialize, Deserializer};
 
 use super::checked::FaultCollector;

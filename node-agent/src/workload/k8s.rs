@@ -7,7 +7,8 @@
 use std::{io, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use mintmark_runtime::{Host, disk::Disk, kubernetes::KubernetesEndpoint};
+use mintmark_k8s::KubernetesEndpoint;
+use mintmark_runtime::{Host, disk::Disk};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::{

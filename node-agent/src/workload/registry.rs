@@ -5,7 +5,8 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use mintmark_runtime::{Host, kubernetes::KubernetesEndpoint};
+use mintmark_k8s::KubernetesEndpoint;
+use mintmark_runtime::Host;
 
 use super::{
     WorkloadAttestors,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use mintmark_runtime::kubernetes::KubernetesAccess;
+use mintmark_k8s::KubernetesAccess;
 use serde::Deserialize;
 
 use super::METHOD;

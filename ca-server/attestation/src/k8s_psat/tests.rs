@@ -10,8 +10,9 @@ use axum::{Json, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use mintmark_identity::clock::Timestamp;
+use mintmark_k8s::testing::FakeKubernetesApi;
 use mintmark_runtime::config::{ConfigFormat, parse};
-use mintmark_runtime::testing::{FakeKubernetesApi, MemoryHost};
+use mintmark_runtime::testing::MemoryHost;
 use serde_json::{Value, json};
 
 use super::settings::RawPsat;

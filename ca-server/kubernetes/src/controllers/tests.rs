@@ -3,9 +3,9 @@
 
 use mintmark_attestation::k8s_psat::ConnectedClusters as _;
 use mintmark_identity::pem;
+use mintmark_k8s::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_proto::mintmark::raft::v1::DeleteKubernetesCluster;
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_state::testing::connect_cluster;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::json;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mintmark_runtime::kubernetes::ObjectChange;
+use mintmark_k8s::ObjectChange;
 
 /// Cached objects, indexed by a caller-defined key.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! The `[kubernetes.entries]` section. If it is absent, no entries are created from custom resources.
 
+use mintmark_k8s::is_object_name;
 use mintmark_proto::mintmark::kubernetes::v1::Cluster;
-use mintmark_runtime::kubernetes::is_object_name;
 use mintmark_state::ConnectedCluster;
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;

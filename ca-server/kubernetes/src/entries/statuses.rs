@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_k8s::KubernetesClient;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::KubernetesClient;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_runtime::kubernetes::ObjectChange;
+use mintmark_k8s::ObjectChange;
 use mintmark_state::cluster_of_entry;
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mintmark_runtime::kubernetes::is_object_name;
+use mintmark_k8s::is_object_name;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

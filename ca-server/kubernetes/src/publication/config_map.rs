@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::pem;
-use mintmark_runtime::host::Host;
-use mintmark_runtime::kubernetes::{
+use mintmark_k8s::{
     KubernetesAccess, KubernetesClient, KubernetesError, OBJECT_NAME_LEN_MAX, is_object_name,
 };
+use mintmark_runtime::host::Host;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -173,8 +173,9 @@ mod tests {
     use axum::extract::{Path, RawQuery};
     use axum::http::StatusCode;
     use axum::routing::patch;
+    use mintmark_k8s::testing::FakeKubernetesApi;
     use mintmark_runtime::error_text::describe_with_causes;
-    use mintmark_runtime::testing::{FakeKubernetesApi, MemoryHost};
+    use mintmark_runtime::testing::MemoryHost;
     use serde_json::Value;
 
     use super::*;

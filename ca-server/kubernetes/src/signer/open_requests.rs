@@ -7,7 +7,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_runtime::kubernetes::ObjectChange;
+use mintmark_k8s::ObjectChange;
 use mintmark_state::ScheduledPod;
 use serde_json::Value;
 use tokio::time::Instant;

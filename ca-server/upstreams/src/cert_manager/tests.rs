@@ -2,8 +2,9 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::validity::Validity;
+use mintmark_k8s::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_runtime::environment::Environment;
-use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects, MemoryHost};
+use mintmark_runtime::testing::MemoryHost;
 use mintmark_signer::authority::upstream::conformance::signing_request;
 use serde_json::Value;
 

@@ -8,8 +8,8 @@ use std::path::Path;
 use axum::routing::get;
 use chaos_tests::real_processes::init_cluster;
 use chaos_tests::real_processes::machine::{Machine, commands};
+use mintmark_k8s::testing::FakeKubernetesApi;
 use mintmark_runtime::Host;
-use mintmark_runtime::testing::FakeKubernetesApi;
 use serde_json::{Value, json};
 
 use crate::advice::{machine, next_commands};

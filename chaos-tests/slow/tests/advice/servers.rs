@@ -5,9 +5,9 @@ use std::path::Path;
 use chaos_tests::real_processes::cluster::{DaemonCluster, DaemonEnvironment};
 use chaos_tests::real_processes::init_cluster;
 use mintmark_identity::pem::{CERTIFICATE_LABEL, encode};
+use mintmark_k8s::testing::FakeKubernetesApi;
+use mintmark_k8s::{KubernetesAccess, KubernetesClient};
 use mintmark_runtime::Host;
-use mintmark_runtime::kubernetes::{KubernetesAccess, KubernetesClient};
-use mintmark_runtime::testing::FakeKubernetesApi;
 
 use crate::advice::{joins, machine};
 

@@ -10,8 +10,8 @@ use chaos_tests::real_processes::machine::Machine;
 use chaos_tests::real_processes::restore_drill::{
     RestorableServer, assert_bans_and_root_survive_a_restore,
 };
+use mintmark_k8s::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_runtime::host::Host;
-use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 

@@ -2,9 +2,9 @@
 
 use ca_server::config::Config;
 use mintmark_doctor::finding::{Finding, Severity};
+use mintmark_k8s::{KubernetesAccess, is_object_name};
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_runtime::kubernetes::{KubernetesAccess, is_object_name};
 
 /// Returns a warning for each kubeconfig that cannot be used.
 pub(super) fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {

@@ -12,10 +12,10 @@ use mintmark_identity::partner_bundle::parse_bundle;
 use mintmark_identity::pem;
 use mintmark_identity::text::decode_text;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::KubernetesAccess;
 use mintmark_runtime::config::parse_file_content;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_runtime::kubernetes::KubernetesAccess;
 use serde_json::Value;
 use zeroize::Zeroizing;
 

@@ -87,7 +87,8 @@ pub enum HttpError {
 
 impl HttpError {
     /// Replaces the cause of a failure to connect.
-    pub(crate) fn map_connect(self, map: impl FnOnce(io::Error) -> io::Error) -> Self {
+    #[must_use]
+    pub fn map_connect(self, map: impl FnOnce(io::Error) -> io::Error) -> Self {
         match self {
             Self::Connect { target, source } => Self::Connect {
                 target,

@@ -3,14 +3,18 @@
 //! The settings are read from the environment once and passed to the client through [`crate::Host`]. They never apply
 //! to connections between Mintmark's own components.
 
+use std::error::Error;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::host_list::{HostList, normalized_name};
 use super::proxy::{InvalidProxy, Proxy};
 use crate::disk::Disk;
 use crate::environment::Environment;
-use crate::network::Address;
+use crate::host::Host;
+use crate::network::{Address, Network};
 use crate::tls::system_roots::read_ca_bundle;
 
 /// The variable that lists the hosts that may use TLS 1.2.
@@ -103,6 +107,21 @@ impl OutboundSettings {
         let proxy = proxy.as_ref().map(Result::as_ref).transpose();
         proxy.map_err(InvalidProxy::clone)
     }
+}
+
+/// Returns the network for HTTPS connections to `address`, which tunnels through the proxy if one applies.
+///
+/// # Errors
+/// If the proxy's settings are invalid.
+pub fn https_network(
+    host: &Host,
+    address: &Address,
+    timeout: Duration,
+) -> Result<Arc<dyn Network>, Box<dyn Error + Send + Sync>> {
+    Ok(match host.outbound.proxy_for(address, true)? {
+        Some(proxy) => proxy.tunnel(host, timeout)?,
+        None => Arc::clone(&host.network),
+    })
 }
 
 /// Returns true for loopback addresses and metadata services. A proxy would resolve these to its own host instead of

@@ -10,10 +10,13 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-pub(crate) struct TestCa(CertifiedIssuer<'static, KeyPair>);
+/// A self-signed CA.
+pub struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
 impl TestCa {
-    pub(crate) fn new() -> Self {
+    /// Generates a CA with a new key.
+    #[allow(clippy::new_without_default, reason = "each CA is different")]
+    pub fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
@@ -34,7 +37,8 @@ impl TestCa {
         self.leaf(name).0.remove(0)
     }
 
-    pub(crate) fn root(&self) -> CertificateDer<'static> {
+    /// Returns the certificate of the CA.
+    pub fn root(&self) -> CertificateDer<'static> {
         self.0.der().clone()
     }
 
@@ -45,7 +49,7 @@ impl TestCa {
     }
 
     /// Returns the configuration for a server called `name`. Clients may present a certificate issued by this CA.
-    pub(crate) fn server_config(&self, name: &str) -> Arc<ServerConfig> {
+    pub fn server_config(&self, name: &str) -> Arc<ServerConfig> {
         let (chain, key) = self.leaf(name);
         let verifier = WebPkiClientVerifier::builder(self.roots())
             .allow_unauthenticated()

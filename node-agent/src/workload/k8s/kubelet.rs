@@ -14,12 +14,8 @@ use futures_util::{
     future::{BoxFuture, Shared},
 };
 use http::StatusCode;
-use mintmark_runtime::{
-    Host,
-    error_text::describe_with_causes,
-    http::client::HttpError,
-    kubernetes::{KubernetesAccess, KubernetesClient, KubernetesEndpoint, KubernetesError},
-};
+use mintmark_k8s::{KubernetesAccess, KubernetesClient, KubernetesEndpoint, KubernetesError};
+use mintmark_runtime::{Host, error_text::describe_with_causes, http::client::HttpError};
 use tokio::time::Instant;
 
 use super::{CONTAINER_WAIT_TIMEOUT, pods::Pods};

@@ -10,10 +10,8 @@ use axum::{Json, Router, http::HeaderMap, routing::get};
 use futures_util::future::join_all;
 use http::{StatusCode, header::AUTHORIZATION};
 use mintmark_identity::workload_selectors::K8S_SELECTOR_NAMES;
-use mintmark_runtime::{
-    testing::{FakeKubernetesApi, MemoryHost},
-    tls::web::CertificateChecks,
-};
+use mintmark_k8s::testing::FakeKubernetesApi;
+use mintmark_runtime::{testing::MemoryHost, tls::web::CertificateChecks};
 use serde_json::{Value, json};
 
 use super::*;

@@ -5,10 +5,11 @@ use std::path::Path;
 
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use mintmark_k8s::KubernetesAccess;
+use mintmark_k8s::testing::FakeKubernetesApi;
 use mintmark_proto::mintmark::raft::v1::{Actor, RaiseFormat, RemoveServer, actor};
 use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
-use mintmark_runtime::kubernetes::KubernetesAccess;
-use mintmark_runtime::testing::{FakeKubernetesApi, MemoryHost};
+use mintmark_runtime::testing::MemoryHost;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::{Value, json};
 

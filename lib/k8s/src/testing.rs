@@ -11,14 +11,13 @@ use std::sync::Arc;
 
 use axum::Router;
 use mintmark_identity::pem::{CERTIFICATE_LABEL, encode};
-
-use crate::disk::{MODE_DIRECTORY, MODE_SECRET};
-use crate::drain::{DrainTrigger, drain};
-use crate::host::Host;
-use crate::http::HttpServer;
-use crate::network::Address;
-use crate::task::Tasks;
-use crate::tls::test_ca::TestCa;
+use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
+use mintmark_runtime::drain::{DrainTrigger, drain};
+use mintmark_runtime::host::Host;
+use mintmark_runtime::http::HttpServer;
+use mintmark_runtime::network::Address;
+use mintmark_runtime::task::Tasks;
+use mintmark_runtime::testing::TestCa;
 
 mod objects;
 

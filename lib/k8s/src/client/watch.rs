@@ -5,15 +5,15 @@
 use std::fmt;
 use std::time::Duration;
 
-use ::http::{HeaderMap, Method, StatusCode, header};
 use bytes::{Buf as _, Bytes, BytesMut};
+use http::{HeaderMap, Method, StatusCode, header};
+use mintmark_runtime::http::client::{HttpError, StreamedResponse};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{ANSWER_MAX, KubernetesClient, KubernetesError, TIMEOUT, decode, refusal};
-use crate::http::client::{HttpError, StreamedResponse};
 
 /// Initial page size of a list request.
 const PAGE: usize = 500;

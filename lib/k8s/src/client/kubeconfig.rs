@@ -6,6 +6,10 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use mintmark_runtime::config::{self, ConfigFormat};
+use mintmark_runtime::disk::Disk;
+use mintmark_runtime::network::Address;
+use mintmark_runtime::tls::web::WebTrust;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -14,10 +18,6 @@ use super::{
     ConnectionSettings, KubernetesAccess, KubernetesError, certificates, private_key, read,
     text_of, unusable,
 };
-use crate::config::{self, ConfigFormat};
-use crate::disk::Disk;
-use crate::network::Address;
-use crate::tls::web::WebTrust;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]

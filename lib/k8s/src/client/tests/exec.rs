@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 
 use super::*;
-use crate::kubernetes::exec::RERUN_INTERVAL;
+use crate::client::exec::RERUN_INTERVAL;
 
 const V1: &str = "client.authentication.k8s.io/v1";
 /// Prints a token that counts the plugin's runs, and that expires at `$EXPIRY`.

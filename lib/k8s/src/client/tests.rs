@@ -7,12 +7,12 @@ use axum::response::IntoResponse as _;
 use axum::routing::{get, patch, post};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem::{CERTIFICATE_LABEL, encode};
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::testing::{MemoryHost, TestCa};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::error_text::describe_with_causes;
-use crate::testing::{FakeKubernetesApi, FakeKubernetesObjects, MemoryHost};
-use crate::tls::test_ca::TestCa;
+use crate::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 
 mod exec;
 

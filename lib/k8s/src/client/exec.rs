@@ -11,6 +11,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
 use mintmark_identity::clock::Timestamp;
+use mintmark_runtime::disk::Disk;
+use mintmark_runtime::environment::Environment;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -18,8 +20,6 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use super::MESSAGE_MAX;
-use crate::disk::Disk;
-use crate::environment::Environment;
 
 const API_VERSIONS: [&str; 2] = [
     "client.authentication.k8s.io/v1",

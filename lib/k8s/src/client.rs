@@ -8,25 +8,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use bytes::Bytes;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use mintmark_identity::pem::{self, PemError};
 use mintmark_identity::text;
+use mintmark_runtime::boot_instant::OsClock;
+use mintmark_runtime::config::ConfigError;
+use mintmark_runtime::dial::DialTarget;
+use mintmark_runtime::disk::Disk;
+use mintmark_runtime::host::Host;
+use mintmark_runtime::http::client::{HttpClient, HttpError};
+use mintmark_runtime::http::outbound::https_network;
+use mintmark_runtime::network::{Address, Network};
+use mintmark_runtime::tls::failure::{TrustSource, explain_tls_failure};
+use mintmark_runtime::tls::web::{CertificateChecks, WebTrust, web_client_config};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::exec::CredentialCache;
-use crate::boot_instant::OsClock;
-use crate::config::ConfigError;
-use crate::dial::DialTarget;
-use crate::disk::Disk;
-use crate::host::Host;
-use crate::http::client::{HttpClient, HttpError};
-use crate::network::{Address, Network};
-use crate::tls::failure::{TrustSource, explain_tls_failure};
-use crate::tls::web::{CertificateChecks, WebTrust, web_client_config};
 
 mod exec;
 mod kubeconfig;
@@ -320,20 +321,13 @@ impl KubernetesClient {
     /// Applies the proxy to a kubeconfig's cluster, as `kubectl` does. The pod's own API server and the kubelet are
     /// always reached directly.
     fn network_towards(&self, address: &Address) -> Result<Arc<dyn Network>, KubernetesError> {
-        let direct = Arc::clone(&self.host.network);
         let (KubernetesAccess::Kubeconfig(path)
         | KubernetesAccess::SelfContainedKubeconfig(path)
         | KubernetesAccess::KubeconfigWithExec(path)) = &self.access
         else {
-            return Ok(direct);
+            return Ok(Arc::clone(&self.host.network));
         };
-        let proxy = self.host.outbound.proxy_for(address, true);
-        match proxy.map_err(|error| unusable(path, error))? {
-            Some(proxy) => proxy
-                .tunnel(&self.host, TIMEOUT)
-                .map_err(|error| unusable(path, error)),
-            None => Ok(direct),
-        }
+        https_network(&self.host, address, TIMEOUT).map_err(|error| unusable(path, error))
     }
 
     /// Adds the explanation to a failed TLS handshake.

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use ::http::{Method, StatusCode, Uri};
 use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
+use http::{Method, StatusCode, Uri};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
