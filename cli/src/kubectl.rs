@@ -4,7 +4,6 @@
 
 mod explain_pod;
 mod installation;
-mod objects;
 mod tunnel;
 
 use std::ffi::OsStr;

@@ -18,6 +18,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mintmark_identity::clock::Clock;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::pod::Pod;
 use mintmark_k8s::{KubernetesClient, KubernetesError};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::{error_text, request_log};
@@ -25,7 +26,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use self::claims::explain_refused_token;
-use self::objects::{Pod, Review, ReviewRequest, ReviewSpec, ReviewStatus, TOKEN_REVIEWS_PATH};
+use self::objects::{Review, ReviewRequest, ReviewSpec, ReviewStatus, TOKEN_REVIEWS_PATH};
 use self::review_slots::ReviewSlots;
 use self::settings::ClusterSettings;
 use self::verify::KubernetesResponses;

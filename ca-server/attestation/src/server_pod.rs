@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use mintmark_k8s::pod::Pod;
 use mintmark_k8s::{KubernetesAccess, KubernetesClient, KubernetesError};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -12,7 +13,7 @@ use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
 use crate::k8s_psat::objects::{
-    Pod, Review, ReviewRequest, ReviewSpec, StatefulSet, TOKEN_REVIEWS_PATH,
+    Review, ReviewRequest, ReviewSpec, StatefulSet, TOKEN_REVIEWS_PATH,
 };
 use crate::{AttestationError, Verified};
 

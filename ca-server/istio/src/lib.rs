@@ -29,6 +29,7 @@ use mintmark_identity::clock::Clock;
 use mintmark_identity::pem;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_kubernetes::clusters::Clusters;
+use mintmark_kubernetes::to_scheduled_pod;
 use mintmark_proto::istio::auth::IstioCertificateResponse;
 use mintmark_runtime::rate::{Rate, RateLimiter};
 use mintmark_signer::issuance::IssueError;
@@ -168,7 +169,7 @@ impl ProxyAuthorizer {
         }
         let node_uid = api.node_uid(&node).await?;
         let pods = pods.iter();
-        let pods = pods.filter_map(|pod| pod.to_pod_on_node(&node_uid, &api.0.name, &domain));
+        let pods = pods.filter_map(|pod| to_scheduled_pod(pod, &node_uid, &api.0.name, &domain));
         Ok((spiffe_id, pods.collect()))
     }
 

@@ -3,12 +3,11 @@
 use mintmark_attestation::k8s_psat::objects::{
     Node, Review, ReviewRequest, ReviewSpec, TOKEN_REVIEWS_PATH,
 };
+use mintmark_k8s::pod::{Pod, PodList};
 use mintmark_k8s::{KubernetesError, is_object_name};
 use mintmark_kubernetes::clusters::Cluster;
-use mintmark_kubernetes::objects::Pod;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::request_log;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::ProxyError;
@@ -22,11 +21,6 @@ pub(crate) struct TokenOwner {
     pub account: ServiceAccount,
     pod_name: String,
     pub pod_uid: String,
-}
-
-#[derive(Deserialize)]
-struct PodList {
-    items: Vec<Pod>,
 }
 
 pub(crate) struct ClusterApi(pub Cluster);
@@ -123,7 +117,7 @@ impl ClusterApi {
 
 /// Includes terminating pods, which still serve traffic during their grace period.
 fn runs_as(pod: &Pod, account: &ServiceAccount) -> bool {
-    matches!(pod.status.phase.as_str(), "Pending" | "Running")
+    pod.is_active()
         && pod.metadata.namespace == account.namespace()
         && pod.spec.service_account_name == account.name()
 }

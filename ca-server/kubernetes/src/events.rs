@@ -2,12 +2,11 @@
 
 use mintmark_identity::entropy::draw_u64;
 use mintmark_k8s::KubernetesClient;
+use mintmark_k8s::object::ObjectMetadata;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use serde::de::IgnoredAny;
 use serde_json::json;
-
-use super::objects::ObjectMetadata;
 
 /// Maximum message length. Kubernetes rejects longer messages instead of truncating them.
 const MESSAGE_MAX: usize = 1_000;

@@ -14,6 +14,7 @@ use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl
 use mintmark_identity::partner_bundle::parse_bundle;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::object::ObjectMetadata;
 use mintmark_k8s::{KubernetesClient, ObjectChange};
 use mintmark_proto::mintmark::raft::v1::{PutFederation, Refusal, RemoveFederation, command};
 use mintmark_runtime::error_text::describe_with_causes;
@@ -25,7 +26,6 @@ use super::deletion_brake::DeletionBrake;
 use super::entries::settings::EntrySettings;
 use super::events::{EventSubject, record_warning};
 use super::object_stream::Watcher;
-use super::objects::ObjectMetadata;
 use super::settings::ClusterName;
 use crate::resource_actor::resource_actor;
 

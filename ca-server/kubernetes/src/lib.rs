@@ -17,9 +17,9 @@ mod events;
 mod federated_domains;
 mod leader_job;
 mod object_stream;
-pub mod objects;
 pub mod publication;
 mod resource_actor;
+mod scheduled_pod;
 pub mod settings;
 mod signer;
 #[cfg(any(test, feature = "testing"))]
@@ -30,4 +30,5 @@ mod unassigned;
 pub use self::controllers::Controllers;
 pub use self::leader_job::run_while_leading;
 pub use self::object_stream::Watcher;
+pub use self::scheduled_pod::to_scheduled_pod;
 pub use self::signer::PodIssuer;

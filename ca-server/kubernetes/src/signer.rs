@@ -18,6 +18,8 @@ use futures_util::stream::FuturesUnordered;
 use mintmark_consensus::Consensus;
 use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_identity::svid::x509::csr::CsrError;
+use mintmark_k8s::object::ObjectMetadata;
+use mintmark_k8s::pod::Pod;
 use mintmark_k8s::{KubernetesClient, KubernetesError, is_object_name};
 use mintmark_queries::explain::{NearMatch, explain_selectors};
 use mintmark_runtime::error_text::describe_with_causes;
@@ -33,7 +35,7 @@ use self::open_requests::OpenRequests;
 use self::request::{CertificateRequest, CertificateRequestStatus};
 use super::events::{EventSubject, record_warning};
 use super::object_stream::Watcher;
-use super::objects::{ObjectMetadata, Pod};
+use super::scheduled_pod::to_scheduled_pod;
 use super::settings::{ClusterName, SignerName};
 
 /// Maximum number of requests handled concurrently. Requests for all pods on a node may arrive at once.
@@ -261,7 +263,7 @@ impl PodCertificateSigner {
         }
         let domain = self.consensus.read(|state| state.trust_domain().cloned());
         let domain = domain.ok_or(PodCertificateError::Issue(IssueError::NotReady))?;
-        let pod = pod.to_pod_on_node(&spec.node_uid, &self.cluster, &domain);
+        let pod = to_scheduled_pod(&pod, &spec.node_uid, &self.cluster, &domain);
         pod.ok_or(PodCertificateError::PodGone)
     }
 

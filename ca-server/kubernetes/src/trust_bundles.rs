@@ -13,6 +13,7 @@ use mintmark_consensus::Consensus;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::pem;
+use mintmark_k8s::object::ObjectMetadata;
 use mintmark_k8s::{KubernetesClient, KubernetesError};
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -23,7 +24,6 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::objects::ObjectMetadata;
 use super::settings::SignerName;
 use crate::publication::PublicationMetrics;
 

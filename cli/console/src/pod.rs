@@ -1,16 +1,14 @@
 //! Fetches a pod using the operator's `kubectl`, and derives the selectors that the node's agent would report for it.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mintmark_cli_common::kubectl::Kubectl;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::selector::Selector;
-use serde::Deserialize;
+use mintmark_k8s::pod::{ContainerStatus, Pod};
+use mintmark_k8s::selectors::{SELECTOR_KIND, to_selectors};
 
 const KUBECTL_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The annotation that specifies kubectl's default container.
-const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
 /// `NAMESPACE/POD` or `NAMESPACE/POD/CONTAINER`.
 #[derive(Debug, PartialEq, Eq)]
@@ -64,125 +62,35 @@ impl<'a> PodName<'a> {
                 "check that `kubectl get {get}` works where `mintmark ui` runs, or enter the pod's selectors instead"
             ))
         })?;
-        pod.container(self.container)
+        describe_container(&pod, self.container)
     }
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Pod {
-    metadata: Metadata,
-    spec: Spec,
-    status: Status,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    name: String,
-    namespace: String,
-    uid: String,
-    labels: BTreeMap<String, String>,
-    annotations: BTreeMap<String, String>,
-    owner_references: Vec<Owner>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Owner {
-    kind: String,
-    name: String,
-    uid: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Spec {
-    node_name: String,
-    service_account_name: String,
-    containers: Vec<Container>,
-    init_containers: Vec<Container>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Status {
-    container_statuses: Vec<Container>,
-    init_container_statuses: Vec<Container>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Container {
-    name: String,
-    image: String,
-    #[serde(rename = "imageID")]
-    image_id: String,
-}
-
-impl Pod {
-    /// Describes the named container, or kubectl's default container if no name is given.
-    fn container(&self, name: Option<&str>) -> Result<PodContainer, Failure> {
-        let all = self
-            .spec
-            .containers
-            .iter()
-            .chain(&self.spec.init_containers);
-        let names: Vec<&str> = all.map(|one| one.name.as_str()).collect();
-        let default = self.metadata.annotations.get(DEFAULT_CONTAINER);
-        let default = default
-            .map(String::as_str)
-            .filter(|name| names.contains(name));
-        let name = name.or(default).or(names.first().copied());
-        let name = name.filter(|name| names.contains(name)).ok_or_else(|| {
-            let what = format!("the pod {} has no such container", self.metadata.name);
-            let next = format!("choose one: {}", names.join(", "));
-            Failure::new("MM-3023", Exit::NotFound, what).with_next_step(next)
-        })?;
-        Ok(PodContainer {
-            node: self.spec.node_name.clone(),
-            name: name.to_owned(),
-            selectors: self.selectors(name),
-        })
-    }
-
-    /// Must stay consistent with the agent's `k8s` attestor, which reads images from the pod status.
-    fn selectors(&self, container: &str) -> Vec<Selector> {
-        let Self {
-            metadata,
-            spec,
-            status,
-        } = self;
-        let (running, init) = (&status.container_statuses, &status.init_container_statuses);
-        let images =
-            |name, one: &Container| [(name, one.image_id.clone()), (name, one.image.clone())];
-        let mut found = vec![
-            ("ns", metadata.namespace.clone()),
-            ("sa", spec.service_account_name.clone()),
-            ("node-name", spec.node_name.clone()),
-            ("pod-uid", metadata.uid.clone()),
-            ("pod-name", metadata.name.clone()),
-            ("container-name", container.to_owned()),
-            ("pod-image-count", running.len().to_string()),
-            ("pod-init-image-count", init.len().to_string()),
-        ];
-        let own = running
-            .iter()
-            .chain(init)
-            .filter(|one| one.name == container);
-        found.extend(own.flat_map(|one| images("container-image", one)));
-        found.extend(running.iter().flat_map(|one| images("pod-image", one)));
-        found.extend(init.iter().flat_map(|one| images("pod-init-image", one)));
-        let labels = metadata.labels.iter();
-        found.extend(labels.map(|(key, value)| ("pod-label", format!("{key}:{value}"))));
-        for Owner { kind, name, uid } in &metadata.owner_references {
-            found.push(("pod-owner", format!("{kind}:{name}")));
-            found.push(("pod-owner-uid", format!("{kind}:{uid}")));
-        }
-        let found = found.into_iter().filter(|(_, value)| !value.is_empty());
-        let selectors = found.map(|(name, value)| Selector::new("k8s", format!("{name}:{value}")));
-        selectors.filter_map(Result::ok).collect()
-    }
+/// Describes the named container, or kubectl's default container if no name is given.
+fn describe_container(pod: &Pod, name: Option<&str>) -> Result<PodContainer, Failure> {
+    let all = pod.spec.containers.iter().chain(&pod.spec.init_containers);
+    let names: Vec<&str> = all.map(|one| one.name.as_str()).collect();
+    let default = pod.metadata.annotations.default_container.as_deref();
+    let name = name
+        .or(default.filter(|name| names.contains(name)))
+        .or(names.first().copied())
+        .filter(|name| names.contains(name));
+    let Some(name) = name else {
+        let what = format!("the pod {} has no such container", pod.metadata.name);
+        let next = format!("choose one: {}", names.join(", "));
+        return Err(Failure::new("MM-3023", Exit::NotFound, what).with_next_step(next));
+    };
+    let not_started = ContainerStatus {
+        name: name.to_owned(),
+        ..ContainerStatus::default()
+    };
+    let status = pod.status.containers().find(|one| one.name == name);
+    let values = pod.selectors(status.or(Some(&not_started)));
+    Ok(PodContainer {
+        node: pod.spec.node_name.clone(),
+        name: name.to_owned(),
+        selectors: to_selectors(SELECTOR_KIND, values).collect(),
+    })
 }
 
 #[cfg(test)]
@@ -198,7 +106,7 @@ mod tests {
         let pod: Pod = serde_json::from_value(serde_json::json!({
             "metadata": {
                 "name": "web-1", "namespace": "shop", "uid": "u", "labels": {"app": "web"},
-                "annotations": {DEFAULT_CONTAINER: "web"},
+                "annotations": {"kubectl.kubernetes.io/default-container": "web"},
                 "ownerReferences": [{"kind": "ReplicaSet", "name": "web", "uid": "o"}],
             },
             "spec": {"nodeName": "n", "serviceAccountName": "web", "containers": [{"name": "proxy"}, {"name": "web"}]},
@@ -206,7 +114,7 @@ mod tests {
         }))
         .unwrap();
         let selectors = |name| -> Vec<String> {
-            let container = pod.container(name).unwrap();
+            let container = describe_container(&pod, name).unwrap();
             container
                 .selectors
                 .iter()
@@ -220,7 +128,7 @@ mod tests {
         }
         let proxy = "k8s:container-image:proxy".to_owned();
         assert!(!default.contains(&proxy) && selectors(Some("proxy")).contains(&proxy));
-        let failure = pod.container(Some("db")).unwrap_err();
+        let failure = describe_container(&pod, Some("db")).unwrap_err();
         assert_eq!(failure.next_step(), Some("choose one: proxy, web"));
     }
 

@@ -6,14 +6,13 @@ use mintmark_cli_common::explain::{ExplainSubject, explain as explain_subject};
 use mintmark_cli_common::kubectl::Kubectl;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::to_one_line;
+use mintmark_k8s::pod::{Container, Pod, Volume};
 use mintmark_proto::mintmark::agentadmin::v1::PodContainer;
+use serde::Deserialize;
 
 use super::installation::DaemonPod;
-use super::objects::{Container, EventList, Pod, Volume};
 use crate::command::explain;
 
-/// Annotation that names kubectl's default container.
-const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 /// Host directory that contains the socket shared by pods.
 const SHARED_SOCKET_DIR: &str = "/run/mintmark/agent";
 /// Default CSI driver name for socket volumes.
@@ -48,10 +47,10 @@ impl ExplainPodArgs {
 
     /// Selects the named container, falling back to the annotated default and then to the pod's first container.
     fn container<'a>(&self, pod: &'a Pod) -> Result<&'a Container, Failure> {
-        let default = pod.metadata.annotations.get(DEFAULT_CONTAINER);
-        let (named, mut containers) = (self.container.as_ref(), pod.spec.containers.iter());
+        let default = pod.metadata.annotations.default_container.as_deref();
+        let (named, mut containers) = (self.container.as_deref(), pod.spec.containers.iter());
         let found = match named.or(default) {
-            Some(name) => containers.find(|one| one.name == *name),
+            Some(name) => containers.find(|one| one.name == name),
             None => containers.next(),
         };
         found.ok_or_else(|| {
@@ -95,6 +94,20 @@ pub async fn run(
         }
     };
     explain::print(&explanation, context)
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct EventList {
+    items: Vec<Event>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Event {
+    message: String,
+    /// RFC 3339 in UTC, so timestamps sort lexicographically.
+    last_timestamp: Option<String>,
 }
 
 /// Returns the latest event that the servers recorded for a pod awaiting its certificate. Returns `None` if there is no

@@ -2,14 +2,11 @@
 
 use mintmark_cli_common::kubectl::Kubectl;
 use mintmark_client::failure::{Exit, Failure};
-
-use super::objects::{Pod, PodList};
+use mintmark_k8s::pod::{Pod, PodList};
 
 /// Label selector for all of the chart's pods.
 const SELECTOR: &str = "app.kubernetes.io/name=mintmark,app.kubernetes.io/component";
 const COMPONENT: &str = "app.kubernetes.io/component";
-/// Annotation in which the chart records the agent's CSI driver name.
-const CSI_DRIVER: &str = "csi-driver";
 
 /// The type of a daemon, which also determines the container that it runs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +46,7 @@ impl DaemonPod {
         Some(Self {
             kind,
             is_ready: pod.is_ready(),
-            csi_driver: pod.metadata.annotations.get(CSI_DRIVER).cloned(),
+            csi_driver: pod.metadata.annotations.csi_driver.map(String::from),
             namespace: pod.metadata.namespace,
             name: pod.metadata.name,
             node: pod.spec.node_name,

@@ -1,6 +1,14 @@
-//! Kubernetes support that servers, agents and the CLI share.
+//! Kubernetes support that servers, agents and the CLI share: the API client, pods, and the selectors of a pod.
+
+#![allow(
+    missing_docs,
+    reason = "the fields of objects have the names and meanings of the Kubernetes API"
+)]
 
 mod client;
+pub mod object;
+pub mod pod;
+pub mod selectors;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 

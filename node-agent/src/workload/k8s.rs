@@ -8,12 +8,13 @@ use std::{io, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use mintmark_k8s::KubernetesEndpoint;
+use mintmark_k8s::selectors::SelectorValues;
 use mintmark_runtime::{Host, disk::Disk};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::{
     kubelet::{KubeletClient, PodListOutcome},
-    pods::{ContainerLookupError, SelectorValues},
+    pods::ContainerLookupError,
 };
 use super::{
     attestor::{
@@ -27,7 +28,7 @@ use super::{
 mod kubelet;
 mod pods;
 
-pub const SELECTOR_KIND: &str = "k8s";
+pub use mintmark_k8s::selectors::SELECTOR_KIND;
 
 /// How long a process waits for the kubelet to list its container, the same as in SPIRE's agent.
 const CONTAINER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_k8s::object::ObjectMetadata;
 use serde::{Deserialize, Serialize};
 
 pub const TOKEN_REVIEWS_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
@@ -53,56 +54,10 @@ pub struct TokenUser {
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
-/// Standard object metadata.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub struct Metadata {
-    /// Distinguishes the object from a later one with the same name.
-    pub uid: String,
-    pub labels: BTreeMap<String, String>,
-    /// The object's owners, such as a StatefulSet.
-    #[serde(rename = "ownerReferences")]
-    pub owner_references: Vec<OwnerReference>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub struct OwnerReference {
-    /// Such as `StatefulSet`.
-    pub kind: String,
-    /// Distinguishes the owner from a later one with the same name.
-    pub uid: String,
-    /// Whether this owner manages the object. Other owners only affect garbage collection.
-    pub controller: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub struct Pod {
-    pub metadata: Metadata,
-    pub spec: PodSpec,
-    pub status: PodStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct PodSpec {
-    /// The node that the pod is scheduled on.
-    pub node_name: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub struct PodStatus {
-    /// The IP address of the pod's node.
-    #[serde(rename = "hostIP")]
-    pub host_ip: String,
-}
-
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct StatefulSet {
-    pub metadata: Metadata,
+    pub metadata: ObjectMetadata,
     pub spec: StatefulSetSpec,
 }
 
@@ -122,7 +77,7 @@ impl Default for StatefulSetSpec {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    pub metadata: Metadata,
+    pub metadata: ObjectMetadata,
 }
 
 impl TokenUser {

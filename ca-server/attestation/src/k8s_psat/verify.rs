@@ -5,10 +5,11 @@
 
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::pod::Pod;
 use serde::Deserialize;
 
 use super::METHOD;
-use super::objects::{Node, Pod, ReviewStatus, as_url_path_segment};
+use super::objects::{Node, ReviewStatus, as_url_path_segment};
 use super::settings::{ClusterSettings, UID_TEMPLATE_VARIABLE};
 use crate::{AttestationError, NodeEvidence, Verified, selector};
 

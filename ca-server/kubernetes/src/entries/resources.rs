@@ -10,6 +10,7 @@ use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::object::ObjectMetadata;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -17,7 +18,6 @@ use super::go_duration;
 use super::label_selector::LabelSelector;
 use super::settings::EntrySettings;
 use super::template::Template;
-use crate::objects::ObjectMetadata;
 
 /// Marks a fallback under older CRDs, which drop `spec.fallback`.
 const FALLBACK_LABEL: &str = "mintmark-fallback";

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use mintmark_k8s::KubernetesClient;
+use mintmark_k8s::object::ObjectMetadata;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use serde::de::IgnoredAny;
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 use super::view::{EntryOutcome, KubernetesView};
 use super::{GROUP, OutcomesByOwner};
 use crate::events::{EventSubject, record_warning};
-use crate::objects::ObjectMetadata;
 
 const API_VERSION: &str = "spire.spiffe.io/v1alpha1";
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_k8s::ObjectChange;
+use mintmark_k8s::object::ObjectMetadata;
 use mintmark_state::cluster_of_entry;
 use serde_json::json;
 
@@ -16,7 +17,6 @@ use super::object_map::ObjectMap;
 use super::resources::{ClusterSpiffeId, ClusterStaticEntry, PodSelection};
 use super::settings::EntrySettings;
 use super::watched_objects::{Namespace, PodOrNode, ServicePods};
-use crate::objects::ObjectMetadata;
 use crate::settings::ClusterName;
 
 /// ID prefix of managed entries.

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use mintmark_k8s::is_object_name;
+use mintmark_k8s::object::ObjectMetadata;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use crate::objects::ObjectMetadata;
 
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]

@@ -6,13 +6,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem;
+use mintmark_k8s::object::ObjectMetadata;
 use mintmark_signer::issuance::release::SignedX509;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::PodCertificateError;
-use crate::objects::ObjectMetadata;
 
 /// API path that lists the requests of all namespaces.
 pub const REQUESTS_PATH: &str = "/apis/certificates.k8s.io/v1/podcertificaterequests";

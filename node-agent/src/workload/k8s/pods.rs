@@ -1,10 +1,9 @@
-//! Parses the kubelet's pod list, finds a process's container in it, and derives the selectors. This module does no
-//! I/O.
+//! Finds a pod, or the container of a process, in the kubelet's pod list. This module does no I/O.
 //!
 //! If two pods list the same container, it gets no selectors.
 
-use std::collections::BTreeMap;
-
+use mintmark_k8s::pod::{ContainerStatus, Pod, PodList};
+use mintmark_k8s::selectors::SelectorValues;
 use serde::Deserialize;
 
 use crate::workload::{
@@ -12,68 +11,22 @@ use crate::workload::{
     control_groups::{PodContainer, strip_uid_separators},
 };
 
-/// Selector names and values.
-pub type SelectorValues = Vec<(&'static str, String)>;
-
 /// The pods of a node.
 #[derive(Deserialize, Debug)]
-pub struct Pods {
-    /// `null` if there are no pods.
-    items: Option<Vec<Pod>>,
-}
+#[serde(from = "PodList")]
+pub struct Pods(Vec<Pod>);
 
-#[derive(Deserialize, Default, Debug)]
-#[serde(default)]
-struct Pod {
-    metadata: Metadata,
-    spec: Spec,
-    status: Status,
-}
-
-#[derive(Deserialize, Default, Debug)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    name: String,
-    namespace: String,
-    uid: String,
-    labels: BTreeMap<String, String>,
-    owner_references: Vec<OwnerReference>,
-}
-
-#[derive(Deserialize, Default, Debug)]
-#[serde(default)]
-struct OwnerReference {
-    kind: String,
-    name: String,
-    uid: String,
-}
-
-#[derive(Deserialize, Default, Debug)]
-#[serde(default, rename_all = "camelCase")]
-struct Spec {
-    node_name: String,
-    service_account_name: String,
-}
-
-#[derive(Deserialize, Default, Debug)]
-#[serde(default, rename_all = "camelCase")]
-struct Status {
-    phase: String,
-    container_statuses: Vec<Container>,
-    init_container_statuses: Vec<Container>,
-    ephemeral_container_statuses: Vec<Container>,
-}
-
-#[derive(Deserialize, Default, Debug)]
-#[serde(default)]
-struct Container {
-    name: String,
-    image: String,
-    #[serde(rename = "imageID")]
-    image_id: String,
-    /// `containerd://ID`, or empty until the container has started.
-    #[serde(rename = "containerID")]
-    id: String,
+impl From<PodList> for Pods {
+    fn from(mut list: PodList) -> Self {
+        // The list stays in memory, and attestation reads containers only from the status.
+        for pod in &mut list.items {
+            pod.spec.containers = Vec::new();
+            pod.spec.init_containers = Vec::new();
+            pod.spec.volumes = Vec::new();
+            pod.status.conditions = Vec::new();
+        }
+        Self(list.items)
+    }
 }
 
 /// The reason why a listed container has no selectors.
@@ -99,8 +52,8 @@ impl Pods {
         &self,
         pod_container: &PodContainer,
     ) -> Result<Option<SelectorValues>, ContainerLookupError> {
-        let (id, pods) = (&pod_container.container, self.items.iter().flatten());
-        let all = pods.flat_map(|pod| pod.status.containers().map(move |one| (pod, one)));
+        let (id, pods) = (&pod_container.container, self.0.iter());
+        let all = pods.flat_map(|pod| all_containers(pod).map(move |one| (pod, one)));
         let mut found = all.filter(|(_, (container, _))| container.has_id(id));
         let Some((pod, (container, is_ephemeral))) = found.next() else {
             return Ok(None);
@@ -121,21 +74,19 @@ impl Pods {
     /// Returns the selectors of a named container, or `None` if its pod is not listed. A container that has no status
     /// yet gets only the pod-level selectors.
     pub fn selectors_by_container_name(&self, name: &ContainerName) -> Option<SelectorValues> {
-        let mut pods = self.items.iter().flatten();
-        let pod = pods.find(|pod| pod.metadata.has_key(&name.pod))?;
-        let mut containers = pod.status.containers().map(|(container, _)| container);
+        let mut pods = self.0.iter();
+        let pod = pods.find(|pod| has_key(pod, &name.pod))?;
+        let mut containers = all_containers(pod).map(|(container, _)| container);
         Some(pod.selectors(containers.find(|one| one.name == name.container)))
     }
-}
 
-impl Pods {
     /// Returns the UID and selectors of a pod that has not terminated.
     ///
     /// # Errors
     /// If no pod matches, or more than one does.
     pub fn find_pod(&self, pod: &PodReference) -> Result<(&str, SelectorValues), PodNotAttested> {
-        let pods = self.items.iter().flatten();
-        let mut found = pods.filter(|one| !one.status.is_over() && one.metadata.is_meant(pod));
+        let pods = self.0.iter();
+        let mut found = pods.filter(|one| !one.has_terminated() && matches_reference(one, pod));
         let one = found.next().ok_or(PodNotAttested::NotFound)?;
         if found.next().is_some() {
             return Err(PodNotAttested::Ambiguous);
@@ -144,78 +95,19 @@ impl Pods {
     }
 }
 
-impl Metadata {
-    fn has_key(&self, key: &PodKey) -> bool {
-        key.namespace == self.namespace && key.name == self.name
-    }
-
-    fn is_meant(&self, pod: &PodReference) -> bool {
-        let is_named = pod.uid.is_some() || pod.key.is_some();
-        is_named
-            && pod.uid.as_ref().is_none_or(|uid| *uid == self.uid)
-            && pod.key.as_ref().is_none_or(|key| self.has_key(key))
-    }
+fn has_key(pod: &Pod, key: &PodKey) -> bool {
+    key.namespace == pod.metadata.namespace && key.name == pod.metadata.name
 }
 
-impl Status {
-    /// Returns true if the pod has terminated.
-    fn is_over(&self) -> bool {
-        matches!(self.phase.as_str(), "Succeeded" | "Failed")
-    }
-
-    /// Returns every container, and whether it is ephemeral.
-    fn containers(&self) -> impl Iterator<Item = (&Container, bool)> {
-        let lasting = self.container_statuses.iter();
-        let lasting = lasting.chain(&self.init_container_statuses);
-        let ephemeral = self.ephemeral_container_statuses.iter();
-        let lasting = lasting.map(|one| (one, false));
-        lasting.chain(ephemeral.map(|one| (one, true)))
-    }
+fn matches_reference(pod: &Pod, PodReference { uid, key }: &PodReference) -> bool {
+    (uid.is_some() || key.is_some())
+        && uid.as_ref().is_none_or(|uid| *uid == pod.metadata.uid)
+        && key.as_ref().is_none_or(|key| has_key(pod, key))
 }
 
-impl Container {
-    fn has_id(&self, id: &str) -> bool {
-        let own = self.id.split_once("://");
-        own.is_some_and(|(_runtime, own)| own == id)
-    }
-
-    /// Returns selectors for the image's digest and name, as the runtime reports them.
-    fn images(&self, name: &'static str) -> [(&'static str, String); 2] {
-        [&self.image_id, &self.image].map(|image| (name, image.clone()))
-    }
-}
-
-impl Pod {
-    /// Returns the selectors of a process in this container, or only the pod-level ones for `None`.
-    fn selectors(&self, container: Option<&Container>) -> SelectorValues {
-        let Self {
-            metadata,
-            spec,
-            status,
-        } = self;
-        let (running, init) = (&status.container_statuses, &status.init_container_statuses);
-        let mut found = vec![
-            ("ns", metadata.namespace.clone()),
-            ("sa", spec.service_account_name.clone()),
-            ("node-name", spec.node_name.clone()),
-            ("pod-uid", metadata.uid.clone()),
-            ("pod-name", metadata.name.clone()),
-            ("pod-image-count", running.len().to_string()),
-            ("pod-init-image-count", init.len().to_string()),
-        ];
-        found.extend(running.iter().flat_map(|one| one.images("pod-image")));
-        found.extend(init.iter().flat_map(|one| one.images("pod-init-image")));
-        let labels = metadata.labels.iter();
-        found.extend(labels.map(|(key, value)| ("pod-label", format!("{key}:{value}"))));
-        for OwnerReference { kind, name, uid } in &metadata.owner_references {
-            found.push(("pod-owner", format!("{kind}:{name}")));
-            found.push(("pod-owner-uid", format!("{kind}:{uid}")));
-        }
-        if let Some(container) = container {
-            found.push(("container-name", container.name.clone()));
-            found.extend(container.images("container-image"));
-        }
-        found.retain(|(_, value)| !value.is_empty());
-        found
-    }
+/// Returns every container, and whether it is ephemeral.
+fn all_containers(pod: &Pod) -> impl Iterator<Item = (&ContainerStatus, bool)> {
+    let lasting = pod.status.containers().map(|one| (one, false));
+    let ephemeral = pod.status.ephemeral_container_statuses.iter();
+    lasting.chain(ephemeral.map(|one| (one, true)))
 }
