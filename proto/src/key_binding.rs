@@ -1,5 +1,6 @@
 //! Binds a node's evidence to the key that its agent requests an SVID for.
 
+use mintmark_identity::node_attestors::AttestorKind;
 use sha2::{Digest as _, Sha256};
 
 /// Returns the value that fresh evidence must cover, derived from a server's challenge and the SHA-256 of the agent's
@@ -18,5 +19,5 @@ pub fn bind(challenge: &[u8], key_sha256: &[u8; 32]) -> [u8; 32] {
 /// this evidence, so servers audit key changes that were not authenticated by the previous key.
 #[must_use]
 pub fn is_binding_method(method: &str) -> bool {
-    ["aws_iam", "aws_iid", "azure_imds", "gcp_iit", "tpm"].contains(&method)
+    AttestorKind::from_name(method).is_some_and(|kind| kind.info().binds_key)
 }

@@ -8,6 +8,7 @@ pub(crate) mod caller;
 use async_trait::async_trait;
 use mintmark_cloud::Environment;
 use mintmark_cloud::aws::{Arn, AwsClient, Region, is_iam_name};
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::host::Host;
 use serde::Deserialize;
@@ -19,7 +20,7 @@ use crate::{
     selector,
 };
 
-pub const METHOD: &str = "aws_iam";
+pub const METHOD: &str = AttestorKind::AwsIam.name();
 const TEMPLATE: &str = "/aws_iam/{{ .account }}/{{ .role }}/{{ .session }}";
 
 /// `[attestation.aws_iam]`

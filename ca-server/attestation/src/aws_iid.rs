@@ -16,6 +16,7 @@ use async_trait::async_trait;
 use mintmark_cloud::CloudError;
 use mintmark_cloud::aws::ec2::Instance;
 use mintmark_cloud::aws::{Arn, AwsClient, Region};
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::host::Host;
@@ -28,7 +29,7 @@ use crate::aws_iam::caller::{CallerVerifier, unconfirmed};
 use crate::{AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified, selector};
 
 /// The name of this method, as in SPIRE.
-pub const METHOD: &str = "aws_iid";
+pub const METHOD: &str = AttestorKind::AwsIid.name();
 /// Customers cannot create a role with this name, because IAM does not allow colons in role names.
 const INSTANCE_IDENTITY_ROLE: &str = "aws:ec2-instance";
 const ROOT_ATTACHMENT_GAP_MAX: Duration = Duration::from_secs(60);

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use mintmark_cloud::CloudError;
-use mintmark_cloud::azure::METHOD;
 use mintmark_cloud::azure::compute::{Location, ResourceManager, VirtualMachine, VmRef};
 use mintmark_cloud::azure::imds::{InstanceHint, bound_nonce};
 use mintmark_identity::entropy::draw_bytes;
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::key_binding::bind;
@@ -30,6 +30,7 @@ use crate::{
     AttestationError, AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified, selector,
 };
 
+const METHOD: &str = AttestorKind::AzureImds.name();
 const HINT_BYTES_MAX: usize = 2048;
 /// Maximum length of [`NodeEvidence::instance`] in bytes.
 const INSTANCE_BYTES_MAX: usize = 256;

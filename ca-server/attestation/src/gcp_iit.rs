@@ -12,9 +12,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mintmark_cloud::CloudError;
 use mintmark_cloud::gcp::compute::{Compute, InstanceRef};
-use mintmark_cloud::gcp::{CHALLENGE_REQUEST, METHOD, bound_audience};
+use mintmark_cloud::gcp::{CHALLENGE_REQUEST, bound_audience};
 use mintmark_governance::id_token::{IdToken, IdTokenError, claimed_issuer};
 use mintmark_identity::entropy::draw_bytes;
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::key_binding::bind;
@@ -28,6 +29,7 @@ use crate::{
     AttestationError, AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified, selector,
 };
 
+const METHOD: &str = AttestorKind::GcpIit.name();
 const SPIRE_AUDIENCE: &str = "spire-gcp-node-attestor";
 
 #[derive(Debug)]

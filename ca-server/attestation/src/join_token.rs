@@ -5,6 +5,7 @@
 //! token, exactly one succeeds. Tokens are created in `mintmark_api::services::agent`.
 
 use async_trait::async_trait;
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -13,7 +14,7 @@ use sha2::{Digest, Sha256};
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified};
 
 /// The name of this method, which is also part of its agents' SPIFFE IDs.
-pub const METHOD: &str = "join_token";
+pub const METHOD: &str = AttestorKind::JoinToken.name();
 /// The type of the selector that contains the agent's own ID. Node aliases created with a token match on this selector.
 pub const SPIFFE_ID_SELECTOR: &str = "spiffe_id";
 /// Maximum length of a token, which becomes a SPIFFE ID path segment. Longer tokens are rejected before hashing.

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use mintmark_identity::clock::Clock;
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_k8s::pod::Pod;
 use mintmark_k8s::{KubernetesClient, KubernetesError};
@@ -33,7 +34,7 @@ use self::verify::KubernetesResponses;
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified};
 
 /// The name of this method, as in SPIRE.
-pub const METHOD: &str = "k8s_psat";
+pub const METHOD: &str = AttestorKind::K8sPsat.name();
 /// Maximum number of concurrent token reviews per cluster. Additional requests are queued.
 const CONCURRENT_REVIEWS_MAX: usize = 32;
 /// Maximum number of concurrent reviews per source address, so that a flood of invalid tokens from one address cannot

@@ -1,4 +1,4 @@
-//! The registry of a server's attestors. This is the only place where all attestors are listed.
+//! The server's configuration and implementation of each [`AttestorKind`].
 //!
 //! `join_token` is always enabled. Other attestors are enabled only if they are configured, except that `k8s_psat` is
 //! also enabled when a cluster is connected. Each attestor's module interprets its own settings.
@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::tls::ClusterAuthoritiesSource;
 use mintmark_runtime::host::Host;
 use serde::{Deserialize, Deserializer};
@@ -58,6 +59,23 @@ pub struct AttestationSettings {
     pub aws_iam: Option<aws_iam::Settings>,
     pub aws_iid: Option<aws_iid::Settings>,
     pub tpm: Option<tpm::Settings>,
+}
+
+impl AttestationSettings {
+    /// Returns true if the configuration file enables this attestor.
+    #[must_use]
+    pub fn is_configured(&self, kind: AttestorKind) -> bool {
+        match kind {
+            AttestorKind::JoinToken => true,
+            AttestorKind::K8sPsat => !self.k8s_psat.is_empty(),
+            AttestorKind::X509Pop => self.x509pop.is_some(),
+            AttestorKind::Tpm => self.tpm.is_some(),
+            AttestorKind::AwsIid => self.aws_iid.is_some(),
+            AttestorKind::AwsIam => self.aws_iam.is_some(),
+            AttestorKind::GcpIit => self.gcp_iit.is_some(),
+            AttestorKind::AzureImds => self.azure_imds.is_some(),
+        }
+    }
 }
 
 impl RawAttestation {
@@ -116,33 +134,36 @@ impl Attestors {
         cluster_authorities: Arc<dyn ClusterAuthoritiesSource>,
         clusters: Arc<dyn ConnectedClusters>,
     ) -> Self {
-        let mut all: Vec<Box<dyn NodeAttestor>> = vec![Box::new(JoinTokenAttestor)];
-        let kubernetes = K8sPsatAttestor::new(host, &settings.k8s_psat);
-        all.push(Box::new(kubernetes.with_connected(Arc::clone(&clusters))));
-        if let Some(settings) = &settings.x509pop {
-            all.push(Box::new(X509PopAttestor {
-                settings: settings.clone(),
-                host: host.clone(),
-                cluster_authorities,
-            }));
-        }
-        if let Some(settings) = &settings.tpm {
-            all.push(Box::new(tpm::Attestor::new(host, settings)));
-        }
-        if let Some(settings) = &settings.aws_iid {
-            all.push(Box::new(aws_iid::Attestor::new(host, settings)));
-        }
-        if let Some(settings) = &settings.aws_iam {
-            all.push(Box::new(aws_iam::Attestor::new(host, settings)));
-        }
-        if let Some(settings) = &settings.gcp_iit {
-            all.push(Box::new(gcp_iit::Attestor::new(host, settings)));
-        }
-        if let Some(settings) = &settings.azure_imds {
-            all.push(Box::new(azure_imds::Attestor::new(host, settings)));
-        }
+        let create = |kind| -> Option<Box<dyn NodeAttestor>> {
+            Some(match kind {
+                AttestorKind::JoinToken => Box::new(JoinTokenAttestor),
+                AttestorKind::K8sPsat => {
+                    let attestor = K8sPsatAttestor::new(host, &settings.k8s_psat);
+                    Box::new(attestor.with_connected(Arc::clone(&clusters)))
+                }
+                AttestorKind::X509Pop => Box::new(X509PopAttestor {
+                    settings: settings.x509pop.clone()?,
+                    host: host.clone(),
+                    cluster_authorities: Arc::clone(&cluster_authorities),
+                }),
+                AttestorKind::Tpm => Box::new(tpm::Attestor::new(host, settings.tpm.as_ref()?)),
+                AttestorKind::AwsIid => {
+                    Box::new(aws_iid::Attestor::new(host, settings.aws_iid.as_ref()?))
+                }
+                AttestorKind::AwsIam => {
+                    Box::new(aws_iam::Attestor::new(host, settings.aws_iam.as_ref()?))
+                }
+                AttestorKind::GcpIit => {
+                    Box::new(gcp_iit::Attestor::new(host, settings.gcp_iit.as_ref()?))
+                }
+                AttestorKind::AzureImds => Box::new(azure_imds::Attestor::new(
+                    host,
+                    settings.azure_imds.as_ref()?,
+                )),
+            })
+        };
         Self {
-            all: all.into(),
+            all: AttestorKind::all().filter_map(create).collect(),
             only_clusters: settings.k8s_psat.is_empty().then_some(clusters),
         }
     }

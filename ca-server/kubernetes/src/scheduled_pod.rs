@@ -1,5 +1,6 @@
 //! Describes a pod and its node as their agent would, so that servers can match entries without that agent.
 
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_k8s::pod::Pod;
 use mintmark_k8s::selectors::{SELECTOR_KIND, to_selectors};
@@ -24,6 +25,6 @@ pub fn to_scheduled_pod(
     Some(ScheduledPod {
         selectors: to_selectors(SELECTOR_KIND, pod.spec_selectors()).collect(),
         agent_id: cluster.agent_id(trust_domain, node_uid)?,
-        node_selectors: to_selectors("k8s_psat", node).collect(),
+        node_selectors: to_selectors(AttestorKind::K8sPsat.name(), node).collect(),
     })
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use mintmark_attestation::server_pod::ServerPodVerifier;
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_k8s::{KubernetesAccess, is_object_name};
@@ -19,7 +20,7 @@ use super::entries::settings::{EntrySettings, RawEntrySettings};
 const CLUSTER: &str = "kubernetes";
 const KUBECONFIG_DIR: &str = "/etc/mintmark/kubeconfigs";
 /// The agents' attestation method, which is part of their IDs.
-const METHOD: &str = "k8s_psat";
+const METHOD: &str = AttestorKind::K8sPsat.name();
 /// The ConfigMap key that holds the hash of the trust-domain key. New servers use this hash to authenticate the
 /// cluster.
 pub const TRUST_DOMAIN_KEY_FIELD: &str = "trust-domain-key";

@@ -7,7 +7,8 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, ValueEnum};
+use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::output::print_error;
@@ -16,6 +17,7 @@ use mintmark_client::connect::{parse_address_flag, send_request, socket_channel}
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::{DaemonPaths, Installation};
 use mintmark_client::notice::print_note;
+use mintmark_identity::node_attestors::{AttestorInfo, AttestorKind};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
 use mintmark_proto::mintmark::agentadmin::v1::{GetStatusRequest, Status};
@@ -56,7 +58,8 @@ pub struct InitArgs {
     /// Attest with the machine's own identity instead of a join token. The command then contains no secret, and is the
     /// same for every machine.
     #[arg(long, value_name = "METHOD", conflicts_with_all = ["token", "token_file", "k8s_cluster"])]
-    attestor: Option<Attestor>,
+    #[arg(value_parser = attestor_names())]
+    attestor: Option<String>,
     /// Set a key in the attestor's configuration table. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", requires = "attestor", value_parser = parse_option)]
     attestor_option: Vec<(String, toml::Value)>,
@@ -67,20 +70,14 @@ pub struct InitArgs {
     setup: SetupArgs,
 }
 
-/// Attestors that do not require any local files.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-#[value(rename_all = "snake_case")]
-enum Attestor {
-    /// EC2 instance identity document.
-    AwsIid,
-    /// AWS IAM role.
-    AwsIam,
-    /// Google Compute Engine instance identity token.
-    GcpIit,
-    /// Azure VM identity.
-    AzureImds,
-    /// Enrolled TPM.
-    Tpm,
+/// Accepts the attestors that do not require any local files. The help lists the clouds first.
+fn attestor_names() -> PossibleValuesParser {
+    let (clouds, others): (Vec<&AttestorInfo>, _) = AttestorKind::all()
+        .map(AttestorKind::info)
+        .filter(|info| !info.needs_files)
+        .partition(|info| info.is_cloud);
+    let all = clouds.iter().chain(&others);
+    PossibleValuesParser::new(all.map(|info| PossibleValue::new(info.name).help(info.evidence)))
 }
 
 fn parse_option(text: &str) -> Result<(String, toml::Value), &'static str> {
@@ -94,9 +91,11 @@ fn parse_option(text: &str) -> Result<(String, toml::Value), &'static str> {
 impl InitArgs {
     /// Returns the name of the attestation method, or `None` for join tokens.
     fn method(&self) -> Option<String> {
-        let attestor = self.attestor.and_then(|one| one.to_possible_value());
-        let attestor = attestor.map(|value| value.get_name().to_owned());
-        attestor.or_else(|| self.k8s_cluster.as_ref().map(|_| "k8s_psat".to_owned()))
+        let kubernetes = self
+            .k8s_cluster
+            .as_ref()
+            .map(|_| AttestorKind::K8sPsat.name());
+        self.attestor.as_deref().or(kubernetes).map(str::to_owned)
     }
 
     fn attestation_table(&self) -> Option<toml::Table> {
@@ -190,7 +189,7 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
     }
     let configured = match &config.evidence {
         AttestationEvidence::Method(method) => method.attestor(&context.host).method(),
-        _ => "join_token",
+        _ => AttestorKind::JoinToken.name(),
     };
     if args.method().is_some_and(|method| method != configured) {
         let what = format!("{path} already exists, for an agent that attests with {configured}");

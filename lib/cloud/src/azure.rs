@@ -8,6 +8,3 @@ pub mod imds;
 pub mod testing;
 
 pub use self::credentials::Credentials;
-
-/// The name of the node attestation method.
-pub const METHOD: &str = "azure_imds";

@@ -9,9 +9,6 @@ pub mod testing;
 pub use self::credentials::Credentials;
 pub use self::metadata::{METADATA_ENDPOINT, MetadataServer};
 
-/// The name of the node attestation method.
-pub const METHOD: &str = "gcp_iit";
-
 /// The payload that the Mintmark agent sends to request a challenge. The SPIRE agent sends a token instead.
 pub const CHALLENGE_REQUEST: &[u8] = b"mintmark-challenge-request-v1";
 

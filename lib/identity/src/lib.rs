@@ -19,6 +19,7 @@ pub mod hybrid;
 pub mod jose;
 pub mod json;
 pub mod key_manager;
+pub mod node_attestors;
 pub mod partner_bundle;
 pub mod pem;
 pub mod random_id;

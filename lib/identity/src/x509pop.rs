@@ -18,11 +18,12 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 
+use crate::node_attestors::AttestorKind;
 use crate::selector::{Selector, SelectorError};
 use crate::svid::x509::structure::{PublicKeyParts, encode_sequence};
 
 /// The name of this attestation method.
-pub const METHOD: &str = "x509pop";
+pub const METHOD: &str = AttestorKind::X509Pop.name();
 
 /// Length of each side's nonce in bytes.
 pub const NONCE_LENGTH: usize = 32;

@@ -24,5 +24,7 @@ pub use self::error::TpmError;
 pub use self::key::{AttestationKey, EndorsementKey, KeyType};
 pub use self::message::{Challenge, Evidence, Malformed};
 
+use mintmark_identity::node_attestors::AttestorKind;
+
 /// The name of the attestation method. It matches the name used by the SPIRE plugin `spire-tpm-plugin`.
-pub const METHOD: &str = "tpm";
+pub const METHOD: &str = AttestorKind::Tpm.name();

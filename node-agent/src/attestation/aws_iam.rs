@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use mintmark_cloud::aws::{AwsClient, Credentials, caller_proof};
 use mintmark_cloud::{CloudError, Environment};
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_proto::key_binding::bind;
 use mintmark_runtime::Host;
@@ -11,7 +12,7 @@ use serde::Deserialize;
 use super::aws_iid::evidence;
 use super::{NoEvidence, NodeAttestor};
 
-const METHOD: &str = "aws_iam";
+const METHOD: &str = AttestorKind::AwsIam.name();
 
 /// `[attestation.aws_iam]`, which has no keys: credentials come from the platform.
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -5,6 +5,7 @@
 use async_trait::async_trait;
 use mintmark_cloud::aws::{Imds, caller_proof};
 use mintmark_cloud::{CloudClient, CloudError, Endpoint, Environment};
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_proto::key_binding::bind;
 use mintmark_runtime::Host;
@@ -14,7 +15,7 @@ use serde_json::json;
 use super::{NoEvidence, NodeAttestor};
 
 /// The method's name, the same as in SPIRE.
-const METHOD: &str = "aws_iid";
+const METHOD: &str = AttestorKind::AwsIid.name();
 
 /// `[attestation.aws_iid]`
 #[derive(Clone, Debug, Default, Deserialize)]

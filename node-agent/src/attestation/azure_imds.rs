@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mintmark_cloud::azure::METHOD;
 use mintmark_cloud::azure::certificates::{Intermediates, find_signer};
 use mintmark_cloud::azure::imds::{
     AttestedDocument, ChallengeResponse, IMDS_ENDPOINT, Imds, bound_nonce,
 };
 use mintmark_cloud::pkcs7::SignedData;
 use mintmark_cloud::{CloudClient, CloudError, Endpoint};
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_proto::key_binding::bind;
 use mintmark_runtime::Host;
@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{NoEvidence, NodeAttestor};
 
+const METHOD: &str = AttestorKind::AzureImds.name();
 /// Kept short because the server is waiting for the response and can download the intermediates itself.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 

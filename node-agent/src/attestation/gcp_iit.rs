@@ -3,16 +3,17 @@
 //! The token's audience is bound to the server's challenge and the agent's key, so no other party can reuse the token.
 
 use async_trait::async_trait;
-use mintmark_cloud::gcp::{
-    CHALLENGE_REQUEST, METADATA_ENDPOINT, METHOD, MetadataServer, bound_audience,
-};
+use mintmark_cloud::gcp::{CHALLENGE_REQUEST, METADATA_ENDPOINT, MetadataServer, bound_audience};
 use mintmark_cloud::{CloudClient, CloudError, Endpoint};
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_proto::key_binding::bind;
 use mintmark_runtime::Host;
 use serde::Deserialize;
 
 use super::{NoEvidence, NodeAttestor};
+
+const METHOD: &str = AttestorKind::GcpIit.name();
 
 /// `[attestation.gcp_iit]`
 #[derive(Clone, Debug, Default, Deserialize)]

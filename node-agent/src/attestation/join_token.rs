@@ -4,6 +4,7 @@
 //! (`agent_svid`).
 
 use async_trait::async_trait;
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::secret::SecretBytes;
 use sha2::{Digest, Sha256};
 
@@ -23,7 +24,7 @@ impl JoinTokenAttestor {
 #[async_trait]
 impl NodeAttestor for JoinTokenAttestor {
     fn method(&self) -> &'static str {
-        "join_token"
+        AttestorKind::JoinToken.name()
     }
 
     async fn payload(&self) -> Result<SecretBytes, NoEvidence> {

@@ -5,6 +5,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_runtime::disk::Disk;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{NoEvidence, NodeAttestor};
 
 /// The method's name, the same as in SPIRE.
-const METHOD: &str = "k8s_psat";
+const METHOD: &str = AttestorKind::K8sPsat.name();
 /// The default token path, the same as for SPIRE's agents.
 const TOKEN_PATH: &str = "/var/run/secrets/tokens/spire-agent";
 

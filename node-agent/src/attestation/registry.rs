@@ -1,9 +1,10 @@
-//! The single list of attestors that a configuration can select.
+//! The agent's configuration and implementation of each [`AttestorKind`].
 //!
 //! An agent uses at most one attestor. Join tokens are configured outside `[attestation]`.
 
 use std::sync::Arc;
 
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_runtime::Host;
 use serde::Deserialize;
 
@@ -59,18 +60,20 @@ impl RawAttestation {
     ///
     /// # Errors
     /// The invalid key and a description of the problem.
-    pub fn check(self) -> Result<Option<AttestationMethod>, (&'static str, &'static str)> {
+    pub fn check(mut self) -> Result<Option<AttestationMethod>, (&'static str, &'static str)> {
         use AttestationMethod as M;
-        let configured = [
-            self.k8s_psat.map(|raw| raw.check().map(M::K8sPsat)),
-            self.x509pop.map(|raw| raw.check().map(M::X509Pop)),
-            self.tpm.map(|raw| raw.check().map(M::Tpm)),
-            self.aws_iid.map(|raw| raw.check().map(M::AwsIid)),
-            self.aws_iam.map(|raw| raw.check().map(M::AwsIam)),
-            self.gcp_iit.map(|raw| raw.check().map(M::GcpIit)),
-            self.azure_imds.map(|raw| raw.check().map(M::AzureImds)),
-        ];
-        let configured = configured.into_iter().flatten();
+        let configured = AttestorKind::all().filter_map(|kind| {
+            Some(match kind {
+                AttestorKind::JoinToken => return None,
+                AttestorKind::K8sPsat => self.k8s_psat.take()?.check().map(M::K8sPsat),
+                AttestorKind::X509Pop => self.x509pop.take()?.check().map(M::X509Pop),
+                AttestorKind::Tpm => self.tpm.take()?.check().map(M::Tpm),
+                AttestorKind::AwsIid => self.aws_iid.take()?.check().map(M::AwsIid),
+                AttestorKind::AwsIam => self.aws_iam.take()?.check().map(M::AwsIam),
+                AttestorKind::GcpIit => self.gcp_iit.take()?.check().map(M::GcpIit),
+                AttestorKind::AzureImds => self.azure_imds.take()?.check().map(M::AzureImds),
+            })
+        });
         let mut methods = configured.collect::<Result<Vec<_>, _>>()?;
         if methods.len() > 1 {
             return Err(("attestation", "configure only one method"));

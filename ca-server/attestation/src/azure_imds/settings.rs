@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use mintmark_cloud::azure::METHOD;
 use mintmark_cloud::azure::compute::RESOURCE_MANAGER_ENDPOINT;
 use mintmark_cloud::{Endpoint, Environment};
 use mintmark_identity::entropy::is_uuid;
@@ -16,6 +15,7 @@ use mintmark_runtime::disk::Disk;
 use rustls_pki_types::CertificateDer;
 use serde::Deserialize;
 
+use super::METHOD;
 use crate::ConfigFaultReporter;
 use crate::agent_path::AgentPathTemplate;
 

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use mintmark_cloud::gcp::Credentials;
 use mintmark_cloud::gcp::compute::{COMPUTE_ENDPOINT, is_project_id};
-use mintmark_cloud::gcp::{Credentials, METHOD};
 use mintmark_cloud::{Endpoint, Environment};
 use mintmark_identity::selector::SELECTOR_VALUE_BYTES_MAX;
 use serde::Deserialize;
 
+use super::METHOD;
 use crate::ConfigFaultReporter;
 use crate::agent_path::AgentPathTemplate;
 

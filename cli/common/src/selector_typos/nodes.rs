@@ -1,61 +1,15 @@
 //! Detects node selectors that servers never produce. A node alias that uses such a selector would never match.
 
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_runtime::config::closest_word;
-
-/// The selector names for each attestation method. In names that contain a colon, the second part is fixed.
-const NAMES: [(&str, &[&str]); 5] = [
-    (
-        "aws_iid",
-        &[
-            "account_id",
-            "region",
-            "az",
-            "image:id",
-            "instance:id",
-            "tag",
-            "sg:id",
-            "sg:name",
-            "iamrole",
-        ],
-    ),
-    ("aws_iam", &["account_id", "iamrole"]),
-    (
-        "gcp_iit",
-        &[
-            "project-id",
-            "zone",
-            "instance-name",
-            "sa",
-            "tag",
-            "label",
-            "metadata",
-        ],
-    ),
-    (
-        "azure_imds",
-        &[
-            "subscription-id",
-            "vm-name",
-            "vm-location",
-            "resource-group",
-            "vmss-name",
-            "vm-tag",
-            "network-security-group",
-            "virtual-network",
-            "virtual-network-subnet",
-        ],
-    ),
-    ("tpm", &["pub_hash", "name"]),
-];
 
 /// Explains why this selector cannot match any cloud or TPM node.
 pub(super) fn describe_problem(text: &str) -> Option<String> {
     let (kind, rest) = text.split_once(':')?;
-    let methods = NAMES.map(|(method, _)| method);
-    let Some((_, names)) = NAMES.iter().find(|(method, _)| *method == kind) else {
+    let names_of = |method: &str| AttestorKind::from_name(method)?.info().selector_names;
+    let Some(names) = names_of(kind) else {
         let spelled = kind.to_ascii_lowercase().replace('-', "_");
-        let is_method = methods.contains(&spelled.as_str());
-        return is_method.then(|| format!("did you mean {spelled}:{rest}?"));
+        return names_of(&spelled).map(|_| format!("did you mean {spelled}:{rest}?"));
     };
     let found = names
         .iter()

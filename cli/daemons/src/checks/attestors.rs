@@ -6,6 +6,7 @@ use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::pagination::fetch_at_most;
 use mintmark_doctor::finding::{Finding, Severity};
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::spire::entry::ListEntriesRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -18,13 +19,10 @@ const PAGES_MAX: usize = 100;
 
 /// Reports the first such alias. If there is none, reports whether the scan was incomplete.
 pub async fn finding(config: &Config, channel: Channel) -> Option<Finding> {
-    let attestation = &config.attestation;
-    let attestors = [
-        ("aws_iid", attestation.aws_iid.is_some()),
-        ("aws_iam", attestation.aws_iam.is_some()),
-        ("gcp_iit", attestation.gcp_iit.is_some()),
-        ("azure_imds", attestation.azure_imds.is_some()),
-    ];
+    let disabled: Vec<&str> = AttestorKind::all()
+        .filter(|kind| kind.info().is_cloud && !config.attestation.is_configured(*kind))
+        .map(AttestorKind::name)
+        .collect();
     let server = SpiffeId::server_id(&config.trust_domain).to_string();
     let filter = Filter {
         by_parent_id: Some(spiffe_id_to_wire("parent ID", &server).ok()?),
@@ -45,7 +43,7 @@ pub async fn finding(config: &Config, channel: Channel) -> Option<Finding> {
             .await?;
         let mut found = page.entries.iter().filter_map(|alias| {
             let mut types = alias.selectors.iter().map(|one| one.r#type.as_str());
-            let method = types.find(|method| attestors.contains(&(*method, false)))?;
+            let method = types.find(|method| disabled.contains(method))?;
             Some((
                 spiffe_id_from_wire(alias.spiffe_id.as_ref()?),
                 method.to_owned(),

@@ -3,22 +3,13 @@
 //! An entry is skipped if it would match no workload or would refer to a node that does not exist.
 
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::node_attestors::AttestorKind;
 use mintmark_identity::selector::AGENT_ID_SELECTOR;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 
 use crate::command::entry::advice::check_selectors;
 use crate::command::entry::document::EntryDocument;
-
-/// Node attestors whose agent IDs and selectors are the same in Mintmark.
-const COMPATIBLE_ATTESTORS: [&str; 6] = [
-    "aws_iid",
-    "azure_imds",
-    "gcp_iit",
-    "k8s_psat",
-    "tpm",
-    "x509pop",
-];
 
 /// Explains why an entry cannot be imported, and what to do about it.
 pub fn entry_skip_reason(
@@ -49,7 +40,7 @@ pub fn entry_skip_reason(
         return node_obstacle(entry);
     }
     let method = agent_method(&parent);
-    if let Some(method) = method.filter(|method| !COMPATIBLE_ATTESTORS.contains(&method.as_str())) {
+    if let Some(method) = method.filter(|method| !has_spire_ids(method)) {
         return Some(format!(
             "its parent is an agent that attested with {method}, and will have a different ID here: assign the \
              node a name with `mintmark token create --spiffe-id ID`, and use that name as the parent"
@@ -70,13 +61,17 @@ fn node_obstacle(entry: &EntryDocument) -> Option<String> {
             kind => Some(kind.to_owned()),
         }
     });
-    let mut other = methods.filter(|method| !COMPATIBLE_ATTESTORS.contains(&method.as_str()));
+    let mut other = methods.filter(|method| !has_spire_ids(method));
     other.next().map(|method| {
         format!(
             "it is an alias for nodes that attested to SPIRE with {method}: when you migrate them, assign the \
              alias with `mintmark token create --spiffe-id ID`"
         )
     })
+}
+
+fn has_spire_ids(method: &str) -> bool {
+    AttestorKind::from_name(method).is_some_and(|kind| kind.info().has_spire_ids)
 }
 
 /// Returns the attestation method in an agent ID, or `None` for other IDs.
