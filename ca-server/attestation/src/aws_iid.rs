@@ -26,7 +26,10 @@ use self::document::{Document, SignedDocument};
 pub use self::settings::{RawSettings, Settings};
 use crate::AttestationError::{self, Refused, VerifierUnavailable};
 use crate::aws_iam::caller::{CallerVerifier, unconfirmed};
-use crate::{AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified, selector};
+use crate::{
+    AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified, selector,
+    terminated_or_failure,
+};
 
 /// The name of this method, as in SPIRE.
 pub const METHOD: &str = AttestorKind::AwsIid.name();
@@ -229,7 +232,6 @@ impl NodeAttestor for Attestor {
             else {
                 continue;
             };
-            // An unreachable account must not prevent pruning in the other accounts.
             match Box::pin(account.terminated(&region, &ids)).await {
                 Ok(ids) => {
                     terminated.extend(ids.iter().map(|id| format!("{account_id}/{region}/{id}")))
@@ -238,10 +240,7 @@ impl NodeAttestor for Attestor {
             }
         }
         terminated.sort();
-        match failure {
-            Some(failure) if terminated.is_empty() => Err(VerifierUnavailable(failure)),
-            _ => Ok(terminated),
-        }
+        terminated_or_failure(terminated, failure.map(VerifierUnavailable))
     }
 }
 

@@ -27,7 +27,8 @@ use self::settings::VARIABLES;
 pub use self::settings::{RawSettings, Settings};
 use crate::cloud_calls::CloudCalls;
 use crate::{
-    AttestationError, AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified, selector,
+    AttestationError, AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified,
+    selector, terminated_or_failure,
 };
 
 const METHOD: &str = AttestorKind::AzureImds.name();
@@ -237,10 +238,7 @@ impl NodeAttestor for Attestor {
                 Err(error) => failure = Some(api_unavailable(&error)),
             }
         }
-        // A failure in one subscription must not block the others. The failure is reported in the next round.
-        failure
-            .filter(|_| terminated.is_empty())
-            .map_or(Ok(terminated), Err)
+        terminated_or_failure(terminated, failure)
     }
 }
 

@@ -26,7 +26,8 @@ pub use self::settings::{RawSettings, Settings};
 use crate::cloud_calls::CloudCalls;
 use crate::operator::provider::{OidcProvider, ProviderError, ProviderMetadata};
 use crate::{
-    AttestationError, AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified, selector,
+    AttestationError, AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified,
+    selector, terminated_or_failure,
 };
 
 const METHOD: &str = AttestorKind::GcpIit.name();
@@ -303,10 +304,7 @@ impl NodeAttestor for Attestor {
                 Err(error) => failure = Some(api_unavailable(&error)),
             }
         }
-        // A failure in one project must not block the others. The failure is reported in the next round.
-        failure
-            .filter(|_| terminated.is_empty())
-            .map_or(Ok(terminated), Err)
+        terminated_or_failure(terminated, failure)
     }
 }
 

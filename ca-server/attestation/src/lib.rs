@@ -239,6 +239,18 @@ pub enum AttestationError {
     VerifierUnavailable(String),
 }
 
+/// Combines the terminated instances of several accounts, projects or subscriptions. A failure in one must not block
+/// pruning in the others, so it is reported only in a round that finds nothing.
+fn terminated_or_failure(
+    terminated: Vec<String>,
+    failure: Option<AttestationError>,
+) -> Result<Vec<String>, AttestationError> {
+    match failure {
+        Some(failure) if terminated.is_empty() => Err(failure),
+        _ => Ok(terminated),
+    }
+}
+
 /// Builds a node selector by joining `parts` with colons.
 fn selector(method: &str, parts: &[&str]) -> Result<Selector, AttestationError> {
     Selector::new(method, parts.join(":")).map_err(|error| {

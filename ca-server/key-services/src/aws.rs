@@ -5,13 +5,14 @@ use std::borrow::Cow;
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use mintmark_cloud::Endpoint;
 use mintmark_cloud::aws::{Arn, AwsClient, Region, Service};
-use mintmark_cloud::{CloudError, Endpoint};
 use mintmark_identity::secret::SecretBytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
+use crate::key::KeyErrors as _;
 use crate::{
     ErrorKind, KeyContext, KeyService, KeyServiceError, PublicKey, SignatureAlgorithm, Wrapped,
 };
@@ -124,7 +125,7 @@ impl AwsKmsKey {
             .client
             .kms(&self.endpoint, &self.region, operation, &request);
         let body = Box::pin(calling).await;
-        let body = body.map_err(|error| self.error(kind_of(&error), error))?;
+        let body = body.map_err(|error| self.cloud_error(&error, |_, code, _| kind_of(code)))?;
         let output = serde_json::from_slice(&body)
             .ok()
             .and_then(|response: Response<'_>| {
@@ -154,10 +155,6 @@ impl AwsKmsKey {
             "EncryptionContext": encryption_context(associated_data),
         });
         Ok(self.call("Decrypt", &request).await?.data)
-    }
-
-    fn error(&self, kind: ErrorKind, detail: impl std::fmt::Display) -> KeyServiceError {
-        KeyServiceError::new(kind, self.name(), detail)
     }
 }
 
@@ -266,12 +263,7 @@ fn encryption_context(associated_data: &[u8]) -> Value {
     json!({ "mintmark": hex::encode(associated_data) })
 }
 
-fn kind_of(error: &CloudError) -> ErrorKind {
-    let code = match error {
-        CloudError::Unavailable(_) => return ErrorKind::Unavailable,
-        CloudError::Credentials(_) => return ErrorKind::WrongCredentials,
-        CloudError::Rejected { code, .. } => code,
-    };
+fn kind_of(code: &str) -> ErrorKind {
     match code.trim_end_matches("Exception") {
         "AccessDenied" => ErrorKind::PermissionDenied,
         "NotFound" => ErrorKind::KeyNotFound,

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
+use crate::key::KeyErrors as _;
 use crate::{
     ErrorKind, KeyContext, KeyService, KeyServiceError, PublicKey, SignatureAlgorithm, Wrapped,
     ecdsa_der_from_fixed,
@@ -96,34 +97,20 @@ pub struct AzureKey {
 }
 
 impl AzureKey {
-    fn error(&self, kind: ErrorKind, detail: impl std::fmt::Display) -> KeyServiceError {
-        KeyServiceError::new(kind, self.name(), detail)
-    }
-
     /// `bad_parameter` is the error kind to report if the service rejects the request's content.
     fn classify(&self, error: &CloudError, bad_parameter: ErrorKind) -> KeyServiceError {
         const UNUSABLE: [&str; 3] = ["disabled key", "expired key", "not yet valid"];
-        let kind = match error {
-            CloudError::Unavailable(_) => ErrorKind::Unavailable,
-            CloudError::Credentials(_) => ErrorKind::WrongCredentials,
-            CloudError::Rejected {
-                status,
-                code,
-                message,
-                ..
-            } => match (*status, code.as_str()) {
-                (_, "KeyDisabled") => ErrorKind::KeyDisabled,
-                (403, _) if UNUSABLE.iter().any(|text| message.contains(text)) => {
-                    ErrorKind::KeyDisabled
-                }
-                (_, "KeyOperationForbidden") => ErrorKind::WrongKeyType,
-                (403, _) => ErrorKind::PermissionDenied,
-                (404, "KeyNotFound") => ErrorKind::KeyNotFound,
-                (400, _) => bad_parameter,
-                _ => ErrorKind::InvalidResponse,
-            },
-        };
-        self.error(kind, error)
+        self.cloud_error(error, |status, code, message| match (status, code) {
+            (_, "KeyDisabled") => ErrorKind::KeyDisabled,
+            (403, _) if UNUSABLE.iter().any(|text| message.contains(text)) => {
+                ErrorKind::KeyDisabled
+            }
+            (_, "KeyOperationForbidden") => ErrorKind::WrongKeyType,
+            (403, _) => ErrorKind::PermissionDenied,
+            (404, "KeyNotFound") => ErrorKind::KeyNotFound,
+            (400, _) => bad_parameter,
+            _ => ErrorKind::InvalidResponse,
+        })
     }
 
     /// Returns the identifier and the JWK of the configured or current version.

@@ -18,6 +18,7 @@ use rustls_pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::key::KeyErrors as _;
 use crate::{
     ErrorKind, KeyContext, KeyService, KeyServiceError, PublicKey, SignatureAlgorithm, Wrapped,
 };
@@ -107,10 +108,6 @@ pub struct GcpKmsKey {
 }
 
 impl GcpKmsKey {
-    fn error(&self, kind: ErrorKind, detail: impl std::fmt::Display) -> KeyServiceError {
-        KeyServiceError::new(kind, self.name(), detail)
-    }
-
     fn without_version(&self) -> &str {
         self.key
             .split(VERSION_SEPARATOR)
@@ -119,25 +116,18 @@ impl GcpKmsKey {
     }
 
     fn classify(&self, error: &CloudError) -> KeyServiceError {
-        let kind = match error {
-            CloudError::Unavailable(_) => ErrorKind::Unavailable,
-            CloudError::Credentials(_) => ErrorKind::WrongCredentials,
-            CloudError::Rejected { code, message, .. } => match code.as_str() {
-                "PERMISSION_DENIED" => ErrorKind::PermissionDenied,
-                "NOT_FOUND" => ErrorKind::KeyNotFound,
-                // This status has several possible causes, which can be distinguished only by the message.
-                "FAILED_PRECONDITION" if message.contains("is not enabled") => {
-                    ErrorKind::KeyDisabled
-                }
-                "FAILED_PRECONDITION" if message.contains("purpose") => ErrorKind::WrongKeyType,
-                "INVALID_ARGUMENT" if message.contains("checksum") => ErrorKind::Unavailable,
-                "INVALID_ARGUMENT" if message.contains("Decryption failed") => {
-                    ErrorKind::InvalidCiphertext
-                }
-                _ => ErrorKind::InvalidResponse,
-            },
-        };
-        self.error(kind, error)
+        self.cloud_error(error, |_, code, message| match code {
+            "PERMISSION_DENIED" => ErrorKind::PermissionDenied,
+            "NOT_FOUND" => ErrorKind::KeyNotFound,
+            // This status has several possible causes, which can be distinguished only by the message.
+            "FAILED_PRECONDITION" if message.contains("is not enabled") => ErrorKind::KeyDisabled,
+            "FAILED_PRECONDITION" if message.contains("purpose") => ErrorKind::WrongKeyType,
+            "INVALID_ARGUMENT" if message.contains("checksum") => ErrorKind::Unavailable,
+            "INVALID_ARGUMENT" if message.contains("Decryption failed") => {
+                ErrorKind::InvalidCiphertext
+            }
+            _ => ErrorKind::InvalidResponse,
+        })
     }
 
     async fn post(&self, name: &str, method: &str, body: &Value) -> Result<Value, KeyServiceError> {

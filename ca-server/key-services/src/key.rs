@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use aws_lc_rs::{digest, signature};
 use der::asn1::{AnyRef, BitStringRef, UintRef};
 use der::{Encode as _, Tag};
+use mintmark_cloud::CloudError;
 use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::svid::x509::structure::PublicKeyParts;
@@ -53,13 +54,37 @@ pub trait KeyService: Send + Sync + fmt::Debug {
             return Ok(signature);
         }
         let detail = "its signature does not match the public key";
-        Err(KeyServiceError::new(
-            ErrorKind::KeyChanged,
-            self.name(),
-            detail,
-        ))
+        Err(self.error(ErrorKind::KeyChanged, detail))
     }
 }
+
+/// Creates errors that name the key. These methods are generic, so they cannot be part of [`KeyService`].
+pub(crate) trait KeyErrors: KeyService {
+    fn error(&self, kind: ErrorKind, detail: impl fmt::Display) -> KeyServiceError {
+        KeyServiceError::new(kind, self.name(), detail)
+    }
+
+    /// Converts a failed cloud API call. `classify` receives the HTTP status, code and message of a rejection.
+    fn cloud_error(
+        &self,
+        error: &CloudError,
+        classify: impl FnOnce(u16, &str, &str) -> ErrorKind,
+    ) -> KeyServiceError {
+        let kind = match error {
+            CloudError::Unavailable(_) => ErrorKind::Unavailable,
+            CloudError::Credentials(_) => ErrorKind::WrongCredentials,
+            CloudError::Rejected {
+                status,
+                code,
+                message,
+                ..
+            } => classify(*status, code, message),
+        };
+        self.error(kind, error)
+    }
+}
+
+impl<K: KeyService + ?Sized> KeyErrors for K {}
 
 /// An encrypted secret. Both fields must be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]

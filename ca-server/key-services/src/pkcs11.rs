@@ -6,7 +6,6 @@ mod login_record;
 mod public_key;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,6 +22,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use self::login_record::LoginRecord;
 pub use self::public_key::spki_of;
+use crate::key::KeyErrors as _;
 use crate::secret_file::read_secret;
 use crate::{
     ErrorKind, KeyContext, KeyService, KeyServiceError, PublicKey, SignatureAlgorithm, Wrapped,
@@ -95,10 +95,6 @@ pub struct Pkcs11Key {
 }
 
 impl Pkcs11Key {
-    fn error(&self, kind: ErrorKind, detail: impl fmt::Display) -> KeyServiceError {
-        KeyServiceError::new(kind, &self.name, detail)
-    }
-
     fn unexpected(&self) -> KeyServiceError {
         let detail = format!("{} returned no usable result", self.program.display());
         self.error(ErrorKind::InvalidResponse, detail)
