@@ -9,6 +9,7 @@
 //! this reason, the record of a deleted cluster is retained.
 
 mod commands;
+pub(crate) mod connected_cluster;
 
 use std::collections::BTreeMap;
 
@@ -17,15 +18,15 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_state_base::connected_cluster::{
-    ConnectedCluster, cluster_of_agent, cluster_of_entry, federation_manager,
-};
 
 use crate::State;
 use crate::core::format::FORMAT_KUBERNETES_CLUSTERS;
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::privilege::sources::message;
 use crate::governance::rights::ENTRIES_MAX_FOR_SCOPED_ROLES;
+use crate::kubernetes::connected_cluster::{
+    ConnectedCluster, cluster_of_agent, cluster_of_entry, federation_manager,
+};
 
 pub(crate) type ConnectedClusters = BTreeMap<String, ConnectedCluster>;
 

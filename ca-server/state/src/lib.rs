@@ -63,7 +63,6 @@ pub use authorities::authority_lifetime::{
 pub use authorities::bundle_pollers::BUNDLE_POLLERS_MAX;
 pub use authorities::foreign_authorities::{FOREIGN_AUTHORITIES_MAX, other_trust_domain_of};
 pub use authorities::jwt_keys::{JWT_KEY_LEAD_TIME, has_outdated_jwt_key_type};
-pub use authorities::offline::FORMAT_OFFLINE_CA;
 pub use authorities::replacement::ROTATED_KINDS;
 pub use authorities::{authority_kind_name, is_pending_or_in_bundle};
 pub use cluster::data_key::{DataKeyStep, RESEALED_RECORDS_MAX, next_data_key_step};
@@ -85,7 +84,8 @@ pub use core::event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
 pub use core::format::{
     FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS,
     FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_KUBERNETES_CLUSTERS, FORMAT_MESH_PROXIES,
-    FORMAT_NEWEST, FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3, FORMAT_TOKENLESS_JOINS, FORMAT_WITNESSES,
+    FORMAT_NEWEST, FORMAT_NON_VOTERS, FORMAT_OFFLINE_CA, FORMAT_RELEASE_0_3,
+    FORMAT_TOKENLESS_JOINS, FORMAT_WITNESSES,
 };
 pub use core::refusals::{newer_format_needed_message, refusal_code};
 pub use core::snapshot::SnapshotError;
@@ -115,7 +115,7 @@ pub use governance::rights::TRIAL_ENTRY_TTL_MAX;
 pub use governance::sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
 pub use issuance::pods::ScheduledPod;
 pub use issuance::{INTENT_BATCH_MAX, intent_format};
-pub use mintmark_state_base::connected_cluster::{
+pub use kubernetes::connected_cluster::{
     ConnectedCluster, cluster_of_agent, cluster_of_entry, federation_manager,
 };
 pub use secrets::{SECRETS_MAX, SECRETS_PER_TENANT_MAX};

@@ -53,6 +53,15 @@ pub const FORMAT_MESH_PROXIES: u32 = 7;
 pub const FORMAT_CI_CLAIMS: u32 = 7;
 /// The first format that supports authenticators with RSA keys.
 pub const FORMAT_RSA_AUTHENTICATORS: u32 = 7;
+/// First format in which a denial can record its requester and the affected entry.
+pub const FORMAT_DETAILED_DENIALS: u32 = 7;
+/// The first format in which an offline CA can sign an authority.
+pub const FORMAT_OFFLINE_CA: u32 = 7;
+/// First format in which key services can seal the vault. Earlier releases cannot open such a vault.
+pub const FORMAT_KEK_MIGRATION: u32 = 7;
+/// The first format in which an incident's notification duties remain open, and can still be completed, after the
+/// incident is closed.
+pub const FORMAT_DUTIES_AFTER_CLOSING: u32 = 7;
 
 /// Returns the earliest format that supports all the fields set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {

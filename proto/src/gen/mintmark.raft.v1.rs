@@ -1589,7 +1589,7 @@ pub struct RecordSvidPrefix {
     pub prefix: ::prost::alloc::string::String,
 }
 /// The stored reason for a refusal. `number` identifies the user-facing message in
-/// `ca-server/state-base/src/refusals.rs`.
+/// `ca-server/state/src/core/refusals.rs`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reason {
     #[prost(uint32, tag = "1")]

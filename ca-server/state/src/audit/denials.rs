@@ -8,11 +8,8 @@ use crate::audit::DECISION_DENIED;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use crate::core::format::FORMAT_FIRST;
+use crate::core::format::{FORMAT_DETAILED_DENIALS, FORMAT_FIRST};
 use crate::core::refusals::Decision;
-
-/// First format in which a denial can record its requester and the affected entry.
-const FORMAT_DETAILED_DENIALS: u32 = 7;
 
 impl State {
     /// Returns true if [`RecordDenial`] may include a requester and an entry.

@@ -25,10 +25,8 @@ use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules};
 use crate::core::event::Event;
+use crate::core::format::FORMAT_OFFLINE_CA;
 use crate::core::refusals::{CommandRefusal, Decision};
-
-/// The first format in which an offline CA can sign an authority.
-pub const FORMAT_OFFLINE_CA: u32 = 7;
 
 const IMPORT_ACTION: &str = "authority.import";
 

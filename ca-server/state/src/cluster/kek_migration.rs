@@ -14,11 +14,9 @@ use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules};
 use crate::core::event::Event;
+use crate::core::format::FORMAT_KEK_MIGRATION;
 use crate::core::refusals::Decision;
 
-/// Earlier releases cannot open a vault that is sealed by key services. Requiring this format ensures that none of them
-/// are running.
-const FORMAT_KEK_MIGRATION: u32 = 7;
 const ACTION: &str = "cluster.migrate-kek";
 
 const fn subject(command: &MigrateKek) -> &'static str {

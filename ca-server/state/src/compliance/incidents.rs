@@ -18,7 +18,7 @@ use crate::audit::actor_text;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::format::{FORMAT_DUTIES_AFTER_CLOSING, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of stored incidents.
@@ -28,9 +28,6 @@ pub const INCIDENT_NOTES_MAX: usize = 100;
 /// Maximum length of a description or note in bytes.
 pub const INCIDENT_TEXT_MAX: usize = 500;
 
-/// The first format in which an incident's notification duties remain open, and can still be completed, after the
-/// incident is closed.
-const FORMAT_DUTIES_AFTER_CLOSING: u32 = 7;
 /// How long a missed deadline of a closed incident stays in the metrics. Without a limit, an upgrade would raise an alert
 /// for every incident that was ever closed with an open duty.
 const CLOSED_DEADLINE_ALERT_PERIOD: Duration = Duration::from_hours(7 * 24);

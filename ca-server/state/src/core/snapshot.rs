@@ -14,7 +14,6 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::ids::selectors_from_state;
 use mintmark_proto::mintmark::state::v1::{Entry, LiveSerial, Snapshot, TreeRoot};
-use mintmark_state_base::connected_cluster::ConnectedCluster;
 use mintmark_tlog::{Frontier, Hash};
 use prost::Message as _;
 
@@ -36,6 +35,7 @@ use crate::federation::FederatedDomains;
 use crate::governance::approvals::Approvals;
 use crate::governance::privilege::SvidPrefixes;
 use crate::issuance::SERIAL_LENGTH;
+use crate::kubernetes::connected_cluster::ConnectedCluster;
 use crate::secrets::WorkloadSecrets;
 
 /// The protobuf key that precedes each entry: its field number and wire type.

@@ -8,7 +8,6 @@ use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, ConnectKubernetesCluster, DeleteKubernetesCluster,
 };
 use mintmark_records::changes::objects::cluster_fields;
-use mintmark_state_base::connected_cluster::{ConnectedCluster, cluster_of_agent};
 use prost::Message as _;
 
 use crate::State;
@@ -19,6 +18,7 @@ use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Ru
 use crate::core::event::Event;
 use crate::core::format::FORMAT_KUBERNETES_CLUSTERS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::kubernetes::connected_cluster::{ConnectedCluster, cluster_of_agent};
 
 const CONNECT: &str = "kubernetes.connect";
 const DELETE: &str = "kubernetes.delete";

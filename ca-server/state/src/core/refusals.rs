@@ -8,22 +8,22 @@ use std::time::Duration;
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, ItemResult, Reason, Refusal};
 
-use crate::format::FORMAT_RELEASE_0_3;
+use crate::core::format::FORMAT_RELEASE_0_3;
 
 /// The refusal of a command or an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandRefusal {
-    pub code: Refusal,
+    pub(crate) code: Refusal,
     /// The numbered reason that the state stores.
-    pub reason: Option<Reason>,
+    pub(crate) reason: Option<Reason>,
     /// The message, if there is no numbered reason.
-    pub detail: String,
+    pub(crate) detail: String,
     /// For a refused activation, the parties that have not acknowledged the bundle.
-    pub missing_acknowledgements: Vec<String>,
+    pub(crate) missing_acknowledgements: Vec<String>,
 }
 
 /// Outcome of a decision.
-pub type Decision<T> = Result<T, CommandRefusal>;
+pub(crate) type Decision<T> = Result<T, CommandRefusal>;
 
 /// Generates a [`CommandRefusal`] constructor from each line: the stored number, the code, the name with its fields,
 /// and the message.
@@ -31,7 +31,7 @@ macro_rules! refusals {
     ($($number:literal $refusal:ident $name:ident($($field:ident),*)
         $frozen:literal $(, $argument:expr)* $(=> $shown:literal)?;)*) => {
         impl CommandRefusal {
-            $(pub fn $name($($field: impl ToString),*) -> Self {
+            $(pub(crate) fn $name($($field: impl ToString),*) -> Self {
                 Self {
                     reason: Some(Reason {
                         number: $number,
@@ -490,7 +490,7 @@ fn duration(seconds: &str) -> DurationText {
 impl CommandRefusal {
     /// Creates a refusal whose message is not stored. It is never replayed, either because it applies to an intent or
     /// because a retried command is evaluated again.
-    pub fn new(code: Refusal, detail: impl Into<String>) -> Self {
+    pub(crate) fn new(code: Refusal, detail: impl Into<String>) -> Self {
         Self {
             code,
             reason: None,
@@ -503,12 +503,12 @@ impl CommandRefusal {
     ///
     /// Formats up to 4 store this message, and every format stores it as the result of an approved request. It must not
     /// be reworded, nor may errors from other crates that are passed in here, including their causes.
-    pub fn invalid(detail: impl Into<String>) -> Self {
+    pub(crate) fn invalid(detail: impl Into<String>) -> Self {
         Self::new(Refusal::Invalid, detail)
     }
 
     /// Converts the refusal of an item into a refusal of the whole command.
-    pub fn from_item_result(item: ItemResult) -> Self {
+    pub(crate) fn from_item_result(item: ItemResult) -> Self {
         Self {
             reason: item.reason.clone(),
             ..Self::new(item.refusal(), item.detail)
@@ -517,12 +517,12 @@ impl CommandRefusal {
 
     /// Returns true if the refusal needs an audit leaf. A stale command is rebuilt and retried, and the retry is
     /// audited. An issuance hold is audited only once.
-    pub fn is_audited(&self) -> bool {
+    pub(crate) fn is_audited(&self) -> bool {
         use Refusal::{Held, NotInitialized, Stale};
         !matches!(self.code, Stale | NotInitialized | Held)
     }
 
-    pub fn into_item_result(self, leaf_index: u64) -> ItemResult {
+    pub(crate) fn into_item_result(self, leaf_index: u64) -> ItemResult {
         ItemResult {
             refusal: self.code.into(),
             detail: self.detail,
@@ -532,7 +532,7 @@ impl CommandRefusal {
         }
     }
 
-    pub fn into_command_result(self) -> CommandResult {
+    pub(crate) fn into_command_result(self) -> CommandResult {
         CommandResult {
             refusal: self.code.into(),
             detail: self.detail,
@@ -543,13 +543,13 @@ impl CommandRefusal {
     }
 }
 
-pub fn not_initialized_refusal() -> CommandRefusal {
+pub(crate) fn not_initialized_refusal() -> CommandRefusal {
     CommandRefusal::new(Refusal::NotInitialized, "the cluster is not initialized")
 }
 
 /// Converts a result to its stored form. Starting with format 5, only the code is kept for an invalid item, because the
 /// API rejects invalid items earlier.
-pub fn to_stored_result(result: &CommandResult, format: u32) -> CommandResult {
+pub(crate) fn to_stored_result(result: &CommandResult, format: u32) -> CommandResult {
     let mut stored = result.clone();
     if format < FORMAT_RELEASE_0_3 {
         expand_refusal_reasons(&mut stored, format);
@@ -560,7 +560,7 @@ pub fn to_stored_result(result: &CommandResult, format: u32) -> CommandResult {
 }
 
 /// Replaces numbered reasons with their messages.
-pub fn expand_refusal_reasons(result: &mut CommandResult, format: u32) {
+pub(crate) fn expand_refusal_reasons(result: &mut CommandResult, format: u32) {
     let say = |refusal: Refusal, reason: Option<Reason>, detail: &mut String| {
         if let Some(reason) = reason {
             *detail = sentence(&reason, format).unwrap_or_default();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maps each key to a set of values.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SortedMultimap<K, V>(BTreeMap<K, Values<V>>);
+pub(crate) struct SortedMultimap<K, V>(BTreeMap<K, Values<V>>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Values<V> {
@@ -34,7 +34,7 @@ impl<K, V> Default for SortedMultimap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
-    pub fn insert(&mut self, key: &K, value: &V) {
+    pub(crate) fn insert(&mut self, key: &K, value: &V) {
         let mut value = value.clone();
         match self.0.get_mut(key) {
             Some(values) if values.least == value => {}
@@ -55,7 +55,7 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
         }
     }
 
-    pub fn remove(&mut self, key: &K, value: &V) {
+    pub(crate) fn remove(&mut self, key: &K, value: &V) {
         let Some(values) = self.0.get_mut(key) else {
             return;
         };
@@ -73,12 +73,12 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
         values.others.take_if(|others| others.is_empty());
     }
 
-    pub fn get<'a>(&'a self, key: &K) -> impl Iterator<Item = &'a V> + use<'a, K, V> {
+    pub(crate) fn get<'a>(&'a self, key: &K) -> impl Iterator<Item = &'a V> + use<'a, K, V> {
         self.0.get(key).into_iter().flat_map(Values::iter)
     }
 
     /// Iterates in order over all pairs, starting at key `first`.
-    pub fn iter_from(&self, first: Option<&K>) -> impl Iterator<Item = (&K, &V)> {
+    pub(crate) fn iter_from(&self, first: Option<&K>) -> impl Iterator<Item = (&K, &V)> {
         use std::ops::Bound::{Included, Unbounded};
         let from = first.map_or(Unbounded, Included);
         let keys = self.0.range::<K, _>((from, Unbounded));
@@ -86,22 +86,22 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
     }
 
     /// All pairs with a greater key, in order.
-    pub fn iter_after(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
+    pub(crate) fn iter_after(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let keys = self.0.range((Excluded(key), Unbounded));
         keys.flat_map(|(key, values)| values.iter().map(move |value| (key, value)))
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = &K> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
         self.0.keys()
     }
 
     /// Iterates in order over the keys, starting at `first`.
-    pub fn keys_from(&self, first: K) -> impl Iterator<Item = &K> {
+    pub(crate) fn keys_from(&self, first: K) -> impl Iterator<Item = &K> {
         self.0.range(first..).map(|(key, _)| key)
     }
 
-    pub fn count(&self, key: &K) -> usize {
+    pub(crate) fn count(&self, key: &K) -> usize {
         self.0.get(key).map_or(0, |values| {
             let others = values.others.as_ref().map_or(0, |others| others.len());
             others.saturating_add(1)
@@ -109,7 +109,7 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
     }
 
     /// Returns the stored copy of a key, so that callers can share its allocation.
-    pub fn interned_key(&self, key: &K) -> Option<&K> {
+    pub(crate) fn interned_key(&self, key: &K) -> Option<&K> {
         self.0.get_key_value(key).map(|(held, _)| held)
     }
 }

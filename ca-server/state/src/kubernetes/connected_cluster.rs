@@ -10,7 +10,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::kubernetes::v1::{Cluster, StoredCluster};
 
-use crate::refusals::{CommandRefusal, Decision};
+use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Maximum length of each list in an assignment.
 const LIST_MAX: usize = 64;
@@ -117,7 +117,7 @@ impl ConnectedCluster {
     }
 
     /// Returns the tombstone record for a deleted cluster.
-    pub fn deleted(name: &str, updated_at_ms: i64) -> Decision<Self> {
+    pub(crate) fn deleted(name: &str, updated_at_ms: i64) -> Decision<Self> {
         check_label("cluster name", name)?;
         Ok(Self {
             spec: Cluster {
@@ -129,7 +129,7 @@ impl ConnectedCluster {
         })
     }
 
-    pub fn decode(stored: &StoredCluster) -> Option<Self> {
+    pub(crate) fn decode(stored: &StoredCluster) -> Option<Self> {
         let spec = stored.cluster.clone()?;
         match stored.deleted {
             true => Self::deleted(&spec.name, stored.updated_at_ms).ok(),
@@ -137,7 +137,7 @@ impl ConnectedCluster {
         }
     }
 
-    pub fn encode(&self) -> StoredCluster {
+    pub(crate) fn encode(&self) -> StoredCluster {
         StoredCluster {
             cluster: Some(self.spec.clone()),
             updated_at_ms: self.updated_at_ms,
@@ -145,18 +145,22 @@ impl ConnectedCluster {
         }
     }
 
+    /// Returns the cluster's name.
     pub fn name(&self) -> &str {
         &self.spec.name
     }
 
+    /// Returns the cluster's connection settings and assignment.
     pub fn spec(&self) -> &Cluster {
         &self.spec
     }
 
+    /// Returns the time of the last change.
     pub fn updated_at_ms(&self) -> i64 {
         self.updated_at_ms
     }
 
+    /// Returns true if the cluster has been deleted.
     pub fn is_deleted(&self) -> bool {
         self.identities.is_empty()
     }
@@ -167,6 +171,7 @@ impl ConnectedCluster {
         scope.is_ok_and(|scope| self.identities.iter().any(|own| own.contains_scope(&scope)))
     }
 
+    /// Returns true if the DNS name has a suffix that is assigned to the cluster.
     pub fn allows_dns_name(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         let suffixes = self.spec.dns_suffixes.iter();
@@ -179,14 +184,14 @@ impl ConnectedCluster {
         !id.is_reserved() && self.identities.iter().any(|scope| scope.contains_id(id))
     }
 
-    pub fn check_not_deleted(&self) -> Decision<()> {
+    pub(crate) fn check_not_deleted(&self) -> Decision<()> {
         match self.is_deleted() {
             true => Err(CommandRefusal::cluster_deleted(self.name())),
             false => Ok(()),
         }
     }
 
-    pub fn check_identity(&self, id: &SpiffeId) -> Decision<()> {
+    pub(crate) fn check_identity(&self, id: &SpiffeId) -> Decision<()> {
         self.check_not_deleted()?;
         match self.allows_id(id) {
             true => Ok(()),
@@ -194,7 +199,7 @@ impl ConnectedCluster {
         }
     }
 
-    pub fn check_owns_entry(&self, id: &EntryId) -> Decision<()> {
+    pub(crate) fn check_owns_entry(&self, id: &EntryId) -> Decision<()> {
         match cluster_of_entry(id) == Some(self.name()) {
             true => Ok(()),
             false => Err(CommandRefusal::entry_not_of_cluster(id, self.name())),
@@ -228,7 +233,7 @@ impl ConnectedCluster {
 
     /// Allows a new entry only if the cluster's entry count is below the remaining capacity, so that one cluster cannot
     /// crowd out the others.
-    pub fn check_has_room(&self, own_entries: usize, free_entries: usize) -> Decision<()> {
+    pub(crate) fn check_has_room(&self, own_entries: usize, free_entries: usize) -> Decision<()> {
         match own_entries < free_entries {
             true => Ok(()),
             false => Err(CommandRefusal::cluster_has_too_many_entries(self.name())),
