@@ -10,12 +10,14 @@ pub(crate) mod witnesses;
 
 use std::collections::VecDeque;
 
+use mintmark_identity::selector::AGENT_ID_SELECTOR;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal};
 use mintmark_proto::mintmark::state::v1::Checkpoint;
 pub use mintmark_records::erased;
+use mintmark_records::join_token::JOIN_TOKEN_PATH_PREFIX;
 pub(crate) use mintmark_records::leaf::commitment;
 pub use mintmark_records::leaf::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX};
 use mintmark_tlog::{Frontier, Hash, leaf_hash};
@@ -23,7 +25,6 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::State;
-use crate::agents::{AGENT_ID_SELECTOR, JOIN_TOKEN_PATH_PREFIX};
 use crate::audit::changes::{attach_pending_change, pack_change};
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_GUARDS;

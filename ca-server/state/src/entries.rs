@@ -7,6 +7,7 @@
 pub(crate) mod authorization;
 pub(crate) mod change_log;
 mod commands;
+mod diffs;
 pub(crate) mod entry_graph;
 
 use std::cmp::Ordering;

@@ -18,13 +18,13 @@ use sha2::{Digest as _, Sha256};
 
 use super::AttestedAgent;
 use crate::State;
-use crate::audit::changes::relations::Budget;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::FORMAT_TOKENLESS_JOINS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::privilege::relations::Budget;
 
 /// Maximum length of an instance, with its lookup hint.
 const INSTANCE_MAX: usize = 512;

@@ -16,13 +16,13 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 
 use crate::State;
-use crate::audit::changes::relations::Budget;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::FORMAT_TOKENLESS_JOINS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::privilege::relations::Budget;
 
 pub(super) const TPM_METHOD: &str = "tpm";
 

@@ -1,7 +1,6 @@
-//! The parts of a change that depend on the state. `mintmark_records::changes` defines the diffs themselves.
+//! The changes to the state's objects. `mintmark_records::changes` defines the diffs themselves.
 
 pub(crate) mod objects;
-pub(crate) mod relations;
 
 pub use mintmark_records::changes::{
     ChangeAssembler, LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, RecordedChange, SECRETS,

@@ -5,6 +5,7 @@
 //! and sign-ins are recorded in `operators`.
 
 mod commands;
+mod diffs;
 
 use std::collections::BTreeMap;
 

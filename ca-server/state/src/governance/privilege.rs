@@ -12,6 +12,7 @@ mod before_format_7;
 mod edges;
 mod guards;
 mod paths;
+pub(crate) mod relations;
 pub(crate) mod sources;
 mod svid_prefixes;
 mod walk;

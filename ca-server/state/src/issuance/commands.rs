@@ -9,13 +9,13 @@ use mintmark_proto::mintmark::raft::v1::intent::Subject;
 use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, Intent, IssueBatch};
 
 use crate::State;
-use crate::audit::changes::relations::Budget;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::{FORMAT_FIRST, FORMAT_GRANTS, FORMAT_MESH_PROXIES, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
 use crate::governance::approvals::allowed_action;
+use crate::governance::privilege::relations::Budget;
 
 impl ReplicatedCommand for IssueBatch {
     fn rules(&self) -> Rules<'_> {

@@ -33,6 +33,7 @@ mod join_token_revocation;
 mod jwt_keys;
 mod key_change;
 mod kubernetes;
+mod layers;
 mod lost;
 mod lost_authorities;
 mod model;

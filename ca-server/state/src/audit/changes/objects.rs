@@ -3,27 +3,19 @@
 //! Messages are destructured without `..`, so adding a field causes a compile error until the field is included or
 //! explicitly ignored.
 
-use mintmark_governance::operator::PERSON_SELECTOR_PREFIX;
 use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
-use mintmark_proto::mintmark::raft::v1::Actor;
-use mintmark_proto::mintmark::state::v1::{Entry, Grant, Role, Selector, WitnessSettings};
+use mintmark_proto::mintmark::state::v1::{Entry, Selector, WitnessSettings};
 pub(crate) use mintmark_records::changes::objects::{
     entry_fields, foreign_authority_fields, selector_text,
 };
 
-use super::relations::Budget;
 use super::{Fields, diff, values_after, values_before};
-use crate::State;
 use crate::audit::WITHHELD_TOKEN;
 use crate::audit::witnesses::witness_mode_name;
-use crate::governance::approvals::is_remote;
-use crate::governance::grants::grant_leaf_subject;
-use crate::governance::operators::operator_leaf_subject;
 
 /// Rebuilds an entry from one side of a change: [`values_before`] or [`values_after`]. Returns `None` if that side has
 /// no entry. The revision and the creation time are 0.
@@ -96,88 +88,6 @@ pub(crate) fn entry_diff(action: &str, before: Option<&Entry>, after: Option<&En
     let id = after.or(before).map_or("", |entry| &entry.id);
     let (before, after) = (before.map(entry_fields), after.map(entry_fields));
     diff(action, id, before, after)
-}
-
-impl State {
-    /// Describes what `entry.create` or `entry.update` would do with these entries.
-    pub(crate) fn entry_changes<'a>(
-        &self,
-        actor: &Actor,
-        action: &str,
-        entries: impl IntoIterator<Item = &'a Entry>,
-    ) -> Vec<Change> {
-        // Other actors are not subject to the policy or to approval, and an entry's audit event has its own diff.
-        if !is_remote(actor) {
-            return Vec::new();
-        }
-        let mut budget = Budget::default();
-        let change = |wire: &Entry| {
-            let parsed = RegistrationEntry::try_from(wire).ok().map(|mut entry| {
-                self.use_current_agent_ids(&mut entry);
-                entry
-            });
-            let after = parsed.as_ref().map_or_else(|| wire.clone(), Entry::from);
-            let id = EntryId::parse(&*wire.id).ok();
-            let before = id.and_then(|id| self.entry(&id).map(Entry::from));
-            let before = before.filter(|_| action == "entry.update");
-            let mut change = entry_diff(action, before.as_ref(), Some(&after));
-            if let Some(entry) = &parsed {
-                change
-                    .fields
-                    .extend(self.reach_of_entry(entry, &mut budget));
-            }
-            change
-        };
-        entries.into_iter().map(change).collect()
-    }
-
-    /// Compares a grant with the stored grant that has the same ID.
-    pub(crate) fn grant_change(&self, action: &str, after: &Grant) -> Change {
-        let before = after.id.parse().ok().and_then(|id| self.grant(&id));
-        let before = before.map(|old| self.grant_fields(&Grant::from(old)));
-        let after_fields = Some(self.grant_fields(after));
-        diff(action, grant_leaf_subject(&after.id), before, after_fields)
-    }
-
-    pub(crate) fn grant_fields(&self, grant: &Grant) -> Fields {
-        let Grant {
-            // The ID is the subject of the change, and `apply()` assigns the creation time.
-            id: _,
-            created_at_ms: _,
-            who,
-            role,
-            scope,
-            until_ms,
-            review_by_ms,
-            basis,
-        } = grant;
-        let role = Role::try_from(*role).unwrap_or_default().as_str_name();
-        Fields::default()
-            .list("who", who.iter().map(|one| self.holder_text(one)))
-            .text("role", &role.trim_start_matches("ROLE_").to_lowercase())
-            .text("scope", scope)
-            .time("until", *until_ms)
-            .time("review_by", *review_by_ms)
-            .text("basis", basis)
-    }
-
-    /// Identifies a user by operator ID only. The user's selector is derived from their name at the identity provider,
-    /// and could never be erased from the log.
-    fn holder_text(&self, selector: &Selector) -> String {
-        let text = selector_text(selector);
-        if !selector.value.starts_with(PERSON_SELECTOR_PREFIX) {
-            return text;
-        }
-        let mut operators = self.operators();
-        let known = operators.find(|one| {
-            one.person_selector()
-                .is_some_and(|own| own.kind() == selector.kind && own.value() == selector.value)
-        });
-        match known {
-            Some(operator) => operator_leaf_subject(&operator.id.to_string()),
-            None => operator_leaf_subject("unknown"),
-        }
-    }
 }
 
 pub(crate) fn token_issuer_fields(issuer: &TokenIssuer) -> Fields {

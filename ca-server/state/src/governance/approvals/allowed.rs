@@ -14,11 +14,11 @@ use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use prost::Message as _;
 
-use crate::audit::changes::relations::Budget;
 use crate::audit::changes::{Fields, created};
 use crate::core::format::FORMAT_GUARDS;
 use crate::governance::api_keys::api_key_leaf_subject;
 use crate::governance::privilege::Holder;
+use crate::governance::privilege::relations::Budget;
 use crate::{State, authority_kind_name};
 
 /// Returns the action that the actor's command performs. Before format 7, commands do not include the action.

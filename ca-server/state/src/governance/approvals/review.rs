@@ -17,13 +17,13 @@ use super::allowed::allowed_action;
 use super::execution::requester;
 use super::{audit_action_and_subject, decode_action, is_remote};
 use crate::State;
-use crate::audit::changes::relations::Budget;
 use crate::audit::changes::{LEADS_TO, entry_from_fields, is_relation, values_after};
 use crate::core::apply_context::ApplyContext;
 use crate::core::command::reviewed;
 use crate::core::event::Event;
 use crate::core::format::FORMAT_GUARDS;
 use crate::governance::privilege::Holder;
+use crate::governance::privilege::relations::Budget;
 
 impl State {
     /// Returns what a command would change. This is the input to the site policy.

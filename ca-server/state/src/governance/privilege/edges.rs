@@ -6,12 +6,11 @@
 use std::iter;
 
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::selector::Selector;
+use mintmark_identity::selector::{AGENT_ID_SELECTOR, Selector};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::x509pop::METHOD;
 
 use crate::State;
-use crate::agents::AGENT_ID_SELECTOR;
 
 /// Placeholder for any agent that attests with an SVID. No real agent has this path.
 const ANY_EXCHANGED_AGENT: &str = "/spire/agent/x509pop";

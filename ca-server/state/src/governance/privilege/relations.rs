@@ -10,12 +10,12 @@ use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::FieldChange;
 use mintmark_records::changes::{LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, SECRETS};
+use mintmark_records::leaf::join_token_leaf_subject;
 use sha2::{Digest as _, Sha256};
 
-use super::{Fields, selector_list};
+use super::{Gain, Holder, Privilege, Target};
 use crate::State;
-use crate::agents::join_tokens::join_token_leaf_subject;
-use crate::governance::privilege::{Gain, Holder, Privilege, Target};
+use crate::audit::changes::{Fields, selector_list};
 
 /// Limits on each list, which bound the size of requests and audit events.
 const LIST_ITEMS_MAX: usize = 200;
