@@ -121,7 +121,7 @@ pub use kubernetes::connected_cluster::{
 pub use secrets::{SECRETS_MAX, SECRETS_PER_TENANT_MAX};
 
 use core::apply_context::ApplyContext;
-use core::command::described;
+use core::command::ReplicatedCommand as _;
 use core::event::History;
 use core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
@@ -329,13 +329,13 @@ impl State {
             Ok(key)
         });
         let (key, decided) = match decided {
-            Ok(key) => (key, described(body).apply(self, context)),
+            Ok(key) => (key, Body::APPLY(self, context, body)),
             Err(refused) => (None, Err(refused)),
         };
         let result = decided.unwrap_or_else(|refused| {
             // The denial cannot be recorded until the cluster is initialized, because there is no audit log yet.
             if self.cluster.is_some() {
-                let leaf = described(body).audit_event(context);
+                let leaf = body.audit_event(context);
                 self.append_denial(context, leaf, &refused);
             }
             refused.into_command_result()

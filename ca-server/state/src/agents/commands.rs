@@ -5,18 +5,17 @@ use mintmark_proto::key_binding::is_binding_method;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::acknowledge_bundle::Acknowledgement;
 use mintmark_proto::mintmark::raft::v1::{
-    AcknowledgeBundle, AttestNode, BanAgent, CommandResult, EvictAgent, RecordResume,
+    AcknowledgeBundle, AttestNode, BanAgent, EvictAgent, RecordResume,
 };
 
 use super::attestation_leaf;
 use crate::State;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{
     FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_RELEASE_0_3, FORMAT_TOKENLESS_JOINS,
 };
-use crate::core::refusals::Decision;
 
 pub(super) fn attestation_format(body: &AttestNode) -> u32 {
     let has_new_fields = !body.instance.is_empty()
@@ -29,6 +28,8 @@ pub(super) fn attestation_format(body: &AttestNode) -> u32 {
 }
 
 impl ReplicatedCommand for AttestNode {
+    const APPLY: Apply<Self> = State::attest_node;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: attestation_format(self),
@@ -50,13 +51,11 @@ impl ReplicatedCommand for AttestNode {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         attestation_leaf(context, self)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.attest_node(context, self)
-    }
 }
 
 impl ReplicatedCommand for RecordResume {
+    const APPLY: Apply<Self> = State::record_resume;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -74,13 +73,11 @@ impl ReplicatedCommand for RecordResume {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "agent.resume", self.agent_id.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_resume(context, self)
-    }
 }
 
 impl ReplicatedCommand for BanAgent {
+    const APPLY: Apply<Self> = State::ban_agent;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -94,13 +91,11 @@ impl ReplicatedCommand for BanAgent {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "agent.ban", self.agent_id.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.ban_agent(context, self)
-    }
 }
 
 impl ReplicatedCommand for EvictAgent {
+    const APPLY: Apply<Self> = State::evict_agent;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -117,13 +112,11 @@ impl ReplicatedCommand for EvictAgent {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "agent.evict", self.agent_id.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.evict_agent(context, self)
-    }
 }
 
 impl ReplicatedCommand for AcknowledgeBundle {
+    const APPLY: Apply<Self> = |state, _, body| state.acknowledge_bundle(body);
+
     fn rules(&self) -> Rules<'_> {
         let senders = match self.acknowledgements.as_slice() {
             [] => vec![Sender::Server, Sender::AnyAgent],
@@ -144,10 +137,6 @@ impl ReplicatedCommand for AcknowledgeBundle {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "bundle.acknowledge", String::new())
-    }
-
-    fn apply(&self, state: &mut State, _: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.acknowledge_bundle(self)
     }
 }
 

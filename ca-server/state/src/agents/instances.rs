@@ -21,7 +21,9 @@ use crate::State;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::FORMAT_TOKENLESS_JOINS;
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::privilege::relations::Budget;
@@ -114,9 +116,87 @@ impl State {
             self.append_leaf(context, leaf);
         }
     }
+
+    fn readmit_instance(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &ReadmitInstance,
+    ) -> Decision<CommandResult> {
+        check_name(&body.instance)?;
+        let mut agents = Vec::new();
+        for (agent, node) in self.agents_of_instance(&body.instance) {
+            if node.record.banned {
+                return Err(CommandRefusal::readmission_of_banned(agent));
+            }
+            if node.record.can_reattest {
+                return Err(CommandRefusal::readmission_of_fresh(agent));
+            }
+            agents.push(agent.clone());
+        }
+        if !self.instances.0.remove(&hash(&body.instance)) {
+            return Err(CommandRefusal::instance_not_joined(&body.instance));
+        }
+        self.append_leaf(context, body.audit_event(context));
+        for agent in agents {
+            self.remove_agent(context, agent, "readmitted");
+        }
+        Ok(CommandResult::default())
+    }
+
+    fn restore_instance(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &RestoreInstance,
+    ) -> Decision<CommandResult> {
+        check_name(&body.instance)?;
+        let banned = Some(&body.banned_agent_id).filter(|id| !id.is_empty());
+        let banned = banned.map(|id| self.parse_agent_id(id)).transpose()?;
+        self.record_instance(context, &body.instance);
+        let Some(agent) = banned else {
+            return Ok(CommandResult::default());
+        };
+        let known = self.nodes.get(&agent).cloned();
+        let mut node = known.unwrap_or_else(|| AttestedAgent {
+            record: AttestedNode {
+                agent_id: agent.to_string(),
+                attestation_type: body.instance.split(':').take(1).collect(),
+                attested_at_ms: context.now.unix_millis(),
+                ..AttestedNode::default()
+            },
+            selectors: Default::default(),
+        });
+        node.record.instance.clone_from(&body.instance);
+        let agent_id = agent.to_string();
+        self.nodes.put(agent, node);
+        self.ban_agent(context, &BanAgent { agent_id })
+    }
+
+    fn prune_agents(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &PruneAgents,
+    ) -> Decision<CommandResult> {
+        if body.agents.len() > PRUNED_AGENTS_MAX {
+            return Err(CommandRefusal::too_many_records(PRUNED_AGENTS_MAX));
+        }
+        for item in &body.agents {
+            // Skip banned agents, because eviction would lift the ban, and agents that have attested again, because
+            // their machines cannot have been terminated.
+            let is_unchanged = |agent: &SpiffeId| {
+                let node = self.nodes.get_active(agent);
+                node.is_some_and(|node| node.record.attested_at_ms == item.attested_at_ms)
+            };
+            if let Some(agent) = SpiffeId::parse(&item.agent_id).ok().filter(is_unchanged) {
+                self.remove_agent(context, agent, "terminated");
+            }
+        }
+        Ok(CommandResult::default())
+    }
 }
 
 impl ReplicatedCommand for ReadmitInstance {
+    const APPLY: Apply<Self> = State::readmit_instance;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_TOKENLESS_JOINS,
@@ -130,43 +210,13 @@ impl ReplicatedCommand for ReadmitInstance {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "instance.readmit", self.instance.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        check_name(&self.instance)?;
-        let mut agents = Vec::new();
-        for (agent, node) in state.agents_of_instance(&self.instance) {
-            if node.record.banned {
-                return Err(CommandRefusal::readmission_of_banned(agent));
-            }
-            if node.record.can_reattest {
-                return Err(CommandRefusal::readmission_of_fresh(agent));
-            }
-            agents.push(agent.clone());
-        }
-        if !state.instances.0.remove(&hash(&self.instance)) {
-            return Err(CommandRefusal::instance_not_joined(&self.instance));
-        }
-        state.append_leaf(context, self.audit_event(context));
-        for agent in agents {
-            state.remove_agent(context, agent, "readmitted");
-        }
-        Ok(CommandResult::default())
-    }
 }
 
 impl ReviewedCommand for ReadmitInstance {
     /// The machine's selectors are unknown until it attests, so it may match any node alias.
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         // A pending request must not evict an agent that joined after another readmission.
@@ -188,6 +238,8 @@ impl ReviewedCommand for ReadmitInstance {
 }
 
 impl ReplicatedCommand for RestoreInstance {
+    const APPLY: Apply<Self> = State::restore_instance;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_TOKENLESS_JOINS,
@@ -204,33 +256,11 @@ impl ReplicatedCommand for RestoreInstance {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "instance.join", self.instance.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        check_name(&self.instance)?;
-        let banned = Some(&self.banned_agent_id).filter(|id| !id.is_empty());
-        let banned = banned.map(|id| state.parse_agent_id(id)).transpose()?;
-        state.record_instance(context, &self.instance);
-        let Some(agent) = banned else {
-            return Ok(CommandResult::default());
-        };
-        let known = state.nodes.get(&agent).cloned();
-        let mut node = known.unwrap_or_else(|| AttestedAgent {
-            record: AttestedNode {
-                agent_id: agent.to_string(),
-                attestation_type: self.instance.split(':').take(1).collect(),
-                attested_at_ms: context.now.unix_millis(),
-                ..AttestedNode::default()
-            },
-            selectors: Default::default(),
-        });
-        node.record.instance.clone_from(&self.instance);
-        let agent_id = agent.to_string();
-        state.nodes.put(agent, node);
-        state.ban_agent(context, &BanAgent { agent_id })
-    }
 }
 
 impl ReplicatedCommand for PruneAgents {
+    const APPLY: Apply<Self> = State::prune_agents;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_TOKENLESS_JOINS,
@@ -243,23 +273,5 @@ impl ReplicatedCommand for PruneAgents {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "agent.evict", String::new())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        if self.agents.len() > PRUNED_AGENTS_MAX {
-            return Err(CommandRefusal::too_many_records(PRUNED_AGENTS_MAX));
-        }
-        for item in &self.agents {
-            // Skip banned agents, because eviction would lift the ban, and agents that have attested again, because
-            // their machines cannot have been terminated.
-            let is_unchanged = |agent: &SpiffeId| {
-                let node = state.nodes.get_active(agent);
-                node.is_some_and(|node| node.record.attested_at_ms == item.attested_at_ms)
-            };
-            if let Some(agent) = SpiffeId::parse(&item.agent_id).ok().filter(is_unchanged) {
-                state.remove_agent(context, agent, "terminated");
-            }
-        }
-        Ok(CommandResult::default())
     }
 }

@@ -19,7 +19,9 @@ use crate::State;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::FORMAT_TOKENLESS_JOINS;
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::privilege::relations::Budget;
@@ -93,9 +95,65 @@ impl State {
             None => Err(CommandRefusal::not_enrolled(hex::encode(&body.ek_sha256))),
         }
     }
+
+    fn create_tpm_enrolments(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &CreateTpmEnrolments,
+    ) -> Decision<CommandResult> {
+        if body.enrolments.len() > ENROLMENT_BATCH_MAX {
+            return Err(CommandRefusal::too_many_records(ENROLMENT_BATCH_MAX));
+        }
+        let mut new = TpmEnrolments::new();
+        for enrolment in &body.enrolments {
+            let hash = check_enrolment(enrolment)?;
+            let known = self.tpm_enrolments.get(&hash).or_else(|| new.get(&hash));
+            match known.map(name_of) {
+                Some(name) if name == enrolment.name => {}
+                Some(_) => return Err(CommandRefusal::tpm_has_other_name(hex::encode(hash))),
+                None => {
+                    let stored = StoredTpmEnrolment {
+                        enrolment: Some(enrolment.clone()),
+                        created_at_ms: context.now.unix_millis(),
+                    };
+                    new.insert(hash, stored);
+                }
+            }
+        }
+        if self.tpm_enrolments.len().saturating_add(new.len()) > ENROLMENTS_MAX {
+            return Err(CommandRefusal::tpm_enrolments_full(ENROLMENTS_MAX));
+        }
+        for (hash, stored) in new {
+            self.tpm_enrolments.insert(hash, stored);
+            let leaf = leaf_with_subject(context, "tpm.create", subject(&hash));
+            self.append_leaf(context, leaf);
+        }
+        Ok(CommandResult::default())
+    }
+
+    fn delete_tpm_enrolment(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &DeleteTpmEnrolment,
+    ) -> Decision<CommandResult> {
+        let hash = parse_sha256("ek_sha256", &body.ek_sha256)?;
+        if self.tpm_enrolments.remove(&hash).is_none() {
+            return Err(CommandRefusal::no_tpm_enrolment(hex::encode(hash)));
+        }
+        self.append_leaf(context, body.audit_event(context));
+        // A banned agent keeps its record, so that a new enrolment does not lift the ban.
+        let agent = self.tpm_agent_id(&hash);
+        let agent = agent.filter(|agent| self.is_active_agent(agent));
+        Ok(CommandResult {
+            node: agent.and_then(|agent| self.remove_agent(context, agent, "tpm.delete")),
+            ..CommandResult::default()
+        })
+    }
 }
 
 impl ReplicatedCommand for CreateTpmEnrolments {
+    const APPLY: Apply<Self> = State::create_tpm_enrolments;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_TOKENLESS_JOINS,
@@ -110,54 +168,15 @@ impl ReplicatedCommand for CreateTpmEnrolments {
         let first = self.enrolments.first().map(|one| subject(&one.ek_sha256));
         leaf_with_subject(context, "tpm.create", first.unwrap_or_default())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        if self.enrolments.len() > ENROLMENT_BATCH_MAX {
-            return Err(CommandRefusal::too_many_records(ENROLMENT_BATCH_MAX));
-        }
-        let mut new = TpmEnrolments::new();
-        for enrolment in &self.enrolments {
-            let hash = check_enrolment(enrolment)?;
-            let known = state.tpm_enrolments.get(&hash).or_else(|| new.get(&hash));
-            match known.map(name_of) {
-                Some(name) if name == enrolment.name => {}
-                Some(_) => return Err(CommandRefusal::tpm_has_other_name(hex::encode(hash))),
-                None => {
-                    let stored = StoredTpmEnrolment {
-                        enrolment: Some(enrolment.clone()),
-                        created_at_ms: context.now.unix_millis(),
-                    };
-                    new.insert(hash, stored);
-                }
-            }
-        }
-        if state.tpm_enrolments.len().saturating_add(new.len()) > ENROLMENTS_MAX {
-            return Err(CommandRefusal::tpm_enrolments_full(ENROLMENTS_MAX));
-        }
-        for (hash, stored) in new {
-            state.tpm_enrolments.insert(hash, stored);
-            let leaf = leaf_with_subject(context, "tpm.create", subject(&hash));
-            state.append_leaf(context, leaf);
-        }
-        Ok(CommandResult::default())
-    }
 }
 
 impl ReviewedCommand for CreateTpmEnrolments {
     /// Enrolments do not expire, so all of them require approval. If approval depended on the privileges that an
     /// enrolment currently confers, an admin could enrol a machine first and get a node alias for its name approved
     /// later.
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         // An enrolment that was deleted in the meantime must stay deleted.
@@ -187,6 +206,8 @@ impl ReviewedCommand for CreateTpmEnrolments {
 }
 
 impl ReplicatedCommand for DeleteTpmEnrolment {
+    const APPLY: Apply<Self> = State::delete_tpm_enrolment;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_TOKENLESS_JOINS,
@@ -202,20 +223,5 @@ impl ReplicatedCommand for DeleteTpmEnrolment {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "tpm.delete", subject(&self.ek_sha256))
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        let hash = parse_sha256("ek_sha256", &self.ek_sha256)?;
-        if state.tpm_enrolments.remove(&hash).is_none() {
-            return Err(CommandRefusal::no_tpm_enrolment(hex::encode(hash)));
-        }
-        state.append_leaf(context, self.audit_event(context));
-        // A banned agent keeps its record, so that a new enrolment does not lift the ban.
-        let agent = state.tpm_agent_id(&hash);
-        let agent = agent.filter(|agent| state.is_active_agent(agent));
-        Ok(CommandResult {
-            node: agent.and_then(|agent| state.remove_agent(context, agent, "tpm.delete")),
-            ..CommandResult::default()
-        })
     }
 }

@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::state::v1::Checkpoint;
 use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::event::Event;
 use crate::core::format::FORMAT_FIRST;
 use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
@@ -65,6 +65,8 @@ impl State {
 }
 
 impl ReplicatedCommand for SignCheckpoint {
+    const APPLY: Apply<Self> = State::sign_checkpoint;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -78,9 +80,5 @@ impl ReplicatedCommand for SignCheckpoint {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         let size = self.checkpoint.as_ref().map_or(0, |signed| signed.size);
         leaf_with_subject(context, "checkpoint.sign", format!("size/{size}"))
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.sign_checkpoint(context, self)
     }
 }

@@ -7,7 +7,7 @@ use crate::State;
 use crate::audit::DECISION_DENIED;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{FORMAT_DETAILED_DENIALS, FORMAT_FIRST};
 use crate::core::refusals::Decision;
 
@@ -45,6 +45,8 @@ impl State {
 }
 
 impl ReplicatedCommand for RecordDenial {
+    const APPLY: Apply<Self> = State::record_denial;
+
     fn rules(&self) -> Rules<'_> {
         let details = [&self.requester, &self.entry_id, &self.spiffe_id];
         let (min_format, senders) = match details.iter().all(|text| text.is_empty()) {
@@ -70,9 +72,5 @@ impl ReplicatedCommand for RecordDenial {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, &self.action, self.subject.clone())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_denial(context, self)
     }
 }

@@ -5,19 +5,23 @@ use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::audit::v1::{AuthorityChange, Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    ActivateAuthority, Actor, CommandResult, PrepareAuthority, ProveAuthority, PublishAuthority,
-    RetireAuthority, RevokeAuthority, TaintAuthority,
+    ActivateAuthority, Actor, PrepareAuthority, ProveAuthority, PublishAuthority, RetireAuthority,
+    RevokeAuthority, TaintAuthority,
 };
 
 use crate::State;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, authorities_format};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 impl ReplicatedCommand for PrepareAuthority {
+    const APPLY: Apply<Self> = State::prepare_authority;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: authorities_format(&self.authority),
@@ -35,24 +39,12 @@ impl ReplicatedCommand for PrepareAuthority {
             .map_or("", |authority| &authority.id);
         refused_authority_leaf(context, "authority.prepare", id)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.prepare_authority(context, self)
-    }
 }
 
 impl ReviewedCommand for PrepareAuthority {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -66,6 +58,8 @@ impl ReviewedCommand for PrepareAuthority {
 }
 
 impl ReplicatedCommand for ProveAuthority {
+    const APPLY: Apply<Self> = State::prove_authority;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -79,13 +73,11 @@ impl ReplicatedCommand for ProveAuthority {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         refused_authority_leaf(context, "authority.prove", &self.authority_id)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.prove_authority(context, self)
-    }
 }
 
 impl ReplicatedCommand for PublishAuthority {
+    const APPLY: Apply<Self> = State::publish_authority;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -99,13 +91,11 @@ impl ReplicatedCommand for PublishAuthority {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         refused_authority_leaf(context, "authority.publish", &self.authority_id)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.publish_authority(context, self)
-    }
 }
 
 impl ReplicatedCommand for ActivateAuthority {
+    const APPLY: Apply<Self> = State::activate_authority;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -119,13 +109,11 @@ impl ReplicatedCommand for ActivateAuthority {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         refused_authority_leaf(context, "authority.activate", &self.authority_id)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.activate_authority(context, self)
-    }
 }
 
 impl ReplicatedCommand for RetireAuthority {
+    const APPLY: Apply<Self> = State::retire_authority;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -139,13 +127,11 @@ impl ReplicatedCommand for RetireAuthority {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         refused_authority_leaf(context, "authority.retire", &self.authority_id)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.retire_authority(context, self)
-    }
 }
 
 impl ReplicatedCommand for TaintAuthority {
+    const APPLY: Apply<Self> = State::taint_authority;
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.spread_seconds {
             0 => FORMAT_FIRST,
@@ -163,24 +149,12 @@ impl ReplicatedCommand for TaintAuthority {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         refused_authority_leaf(context, "authority.taint", &self.authority_id)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.taint_authority(context, self)
-    }
 }
 
 impl ReviewedCommand for TaintAuthority {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        false
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        true
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Never;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Always;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         authority_status(state, &self.authority_id)
@@ -193,6 +167,8 @@ impl ReviewedCommand for TaintAuthority {
 }
 
 impl ReplicatedCommand for RevokeAuthority {
+    const APPLY: Apply<Self> = State::revoke_authority;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -206,24 +182,12 @@ impl ReplicatedCommand for RevokeAuthority {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         refused_authority_leaf(context, "authority.revoke", &self.authority_id)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.revoke_authority(context, self)
-    }
 }
 
 impl ReviewedCommand for RevokeAuthority {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        false
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        true
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Never;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Always;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         authority_status(state, &self.authority_id)

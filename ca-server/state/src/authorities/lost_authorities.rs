@@ -15,11 +15,10 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState, Rebirth};
 
 use crate::State;
 use crate::agents::RESUME_OFFLINE_MAX;
-use crate::authorities::check_bundle_authority;
-use crate::authorities::{check_new_authority, is_in_bundle};
+use crate::authorities::{check_bundle_authority, check_new_authority, is_in_bundle};
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{FORMAT_RELEASE_0_3, authorities_format};
 use crate::core::refusals::{CommandRefusal, Decision};
 
@@ -130,6 +129,8 @@ impl State {
 }
 
 impl ReplicatedCommand for AdoptAuthorities {
+    const APPLY: Apply<Self> = State::adopt_authorities;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3.max(authorities_format(&self.authorities)),
@@ -143,9 +144,5 @@ impl ReplicatedCommand for AdoptAuthorities {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         let first = self.authorities.first().map_or("", |one| &one.id);
         leaf_with_subject(context, "authority.adopt", first.to_owned())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.adopt_authorities(context, self)
     }
 }

@@ -23,7 +23,7 @@ use crate::State;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, When};
 use crate::core::event::Event;
 use crate::core::format::FORMAT_OFFLINE_CA;
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -112,6 +112,65 @@ impl State {
         }
         Ok(authority)
     }
+
+    fn request_authority(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &RequestAuthority,
+    ) -> Decision<CommandResult> {
+        let key = body.key.clone().unwrap_or_default();
+        self.check_vault_record(&key)?;
+        let is_bounded = |part: &[u8]| (1..=AUTHORITY_PART_MAX).contains(&part.len());
+        let is_new = self.vault_record(&key.name).is_none();
+        if !is_bounded(&body.csr) || !is_bounded(&body.public_key_spki) || !is_new {
+            return Err(CommandRefusal::invalid("the CSR or its key is invalid"));
+        }
+        if self.authority_request().is_some() && !body.replace {
+            return Err(conflict("a CSR is already pending"));
+        }
+        if self.may_data_key_be_exposed() {
+            return Err(conflict(
+                "the data key is being rotated: retry in a few seconds",
+            ));
+        }
+        let now_ms = context.now.unix_millis();
+        let request = AuthorityRequest {
+            csr: body.csr.clone(),
+            public_key_spki: body.public_key_spki.clone(),
+            vault_record: key.name.clone(),
+            created_at_ms: now_ms.max(self.servers.last_departure_ms),
+        };
+        if let Some(discarded) = self.authorities.request.replace(request) {
+            self.vault.remove_record(&discarded.vault_record);
+        }
+        self.vault.put_record(key);
+        self.append_leaf(context, body.audit_event(context));
+        context.emit(Event::VaultChanged);
+        Ok(CommandResult::default())
+    }
+
+    fn import_authority(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &ImportAuthority,
+    ) -> Decision<CommandResult> {
+        let authority = self.check_import(body, context.now)?;
+        // Only one successor may be pending, and the existing successor has never signed anything.
+        let pending = [AuthorityState::Prepared, AuthorityState::Published];
+        let x509 = self.authorities.of_kind(AuthorityKind::X509);
+        let abandoned = x509.filter(|one| pending.contains(&one.state()));
+        for mut abandoned in abandoned.cloned().collect::<Vec<_>>() {
+            let before = authority_state_name(&abandoned);
+            abandoned.state = AuthorityState::Retired.into();
+            self.end_authority(context, abandoned, "authority.retire", before);
+        }
+        let id = authority.id.clone();
+        let before = self.authority(&id).map_or("none", authority_state_name);
+        self.authorities.request = None;
+        self.authorities.put(authority);
+        self.record_authority_transition(context, &id, IMPORT_ACTION, before, "");
+        Ok(CommandResult::default())
+    }
 }
 
 /// Builds the public part of the record from the chain.
@@ -141,6 +200,8 @@ fn imported_authority(body: &ImportAuthority) -> Decision<Authority> {
 }
 
 impl ReplicatedCommand for RequestAuthority {
+    const APPLY: Apply<Self> = State::request_authority;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_OFFLINE_CA,
@@ -155,41 +216,11 @@ impl ReplicatedCommand for RequestAuthority {
         let subject = format!("sha256:{}", fingerprint(&self.public_key_spki));
         leaf_with_subject(context, "authority.request", subject)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        let key = self.key.clone().unwrap_or_default();
-        state.check_vault_record(&key)?;
-        let is_bounded = |part: &[u8]| (1..=AUTHORITY_PART_MAX).contains(&part.len());
-        let is_new = state.vault_record(&key.name).is_none();
-        if !is_bounded(&self.csr) || !is_bounded(&self.public_key_spki) || !is_new {
-            return Err(CommandRefusal::invalid("the CSR or its key is invalid"));
-        }
-        if state.authority_request().is_some() && !self.replace {
-            return Err(conflict("a CSR is already pending"));
-        }
-        if state.may_data_key_be_exposed() {
-            return Err(conflict(
-                "the data key is being rotated: retry in a few seconds",
-            ));
-        }
-        let now_ms = context.now.unix_millis();
-        let request = AuthorityRequest {
-            csr: self.csr.clone(),
-            public_key_spki: self.public_key_spki.clone(),
-            vault_record: key.name.clone(),
-            created_at_ms: now_ms.max(state.servers.last_departure_ms),
-        };
-        if let Some(discarded) = state.authorities.request.replace(request) {
-            state.vault.remove_record(&discarded.vault_record);
-        }
-        state.vault.put_record(key);
-        state.append_leaf(context, self.audit_event(context));
-        context.emit(Event::VaultChanged);
-        Ok(CommandResult::default())
-    }
 }
 
 impl ReplicatedCommand for ImportAuthority {
+    const APPLY: Apply<Self> = State::import_authority;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_OFFLINE_CA,
@@ -203,25 +234,6 @@ impl ReplicatedCommand for ImportAuthority {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, IMPORT_ACTION, imported_id(self))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        let authority = state.check_import(self, context.now)?;
-        // Only one successor may be pending, and the existing successor has never signed anything.
-        let pending = [AuthorityState::Prepared, AuthorityState::Published];
-        let x509 = state.authorities.of_kind(AuthorityKind::X509);
-        let abandoned = x509.filter(|one| pending.contains(&one.state()));
-        for mut abandoned in abandoned.cloned().collect::<Vec<_>>() {
-            let before = authority_state_name(&abandoned);
-            abandoned.state = AuthorityState::Retired.into();
-            state.end_authority(context, abandoned, "authority.retire", before);
-        }
-        let id = authority.id.clone();
-        let before = state.authority(&id).map_or("none", authority_state_name);
-        state.authorities.request = None;
-        state.authorities.put(authority);
-        state.record_authority_transition(context, &id, IMPORT_ACTION, before, "");
-        Ok(CommandResult::default())
-    }
 }
 
 fn imported_id(body: &ImportAuthority) -> String {
@@ -229,17 +241,9 @@ fn imported_id(body: &ImportAuthority) -> String {
 }
 
 impl ReviewedCommand for ImportAuthority {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         let request = state.authority_request();

@@ -16,7 +16,7 @@ use crate::State;
 use crate::cluster::vault::check_wrapped_key;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::event::Event;
 use crate::core::format::FORMAT_AUTHORITY_REPLACEMENT;
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -200,6 +200,8 @@ impl State {
 }
 
 impl ReplicatedCommand for ReplaceDataKey {
+    const APPLY: Apply<Self> = State::replace_data_key;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_AUTHORITY_REPLACEMENT,
@@ -213,13 +215,11 @@ impl ReplicatedCommand for ReplaceDataKey {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "vault.rekey", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.replace_data_key(context, self)
-    }
 }
 
 impl ReplicatedCommand for ResealVaultRecords {
+    const APPLY: Apply<Self> = State::reseal_vault_records;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_AUTHORITY_REPLACEMENT,
@@ -233,13 +233,11 @@ impl ReplicatedCommand for ResealVaultRecords {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "vault.reseal", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.reseal_vault_records(context, self)
-    }
 }
 
 impl ReplicatedCommand for DropDataKeys {
+    const APPLY: Apply<Self> = State::drop_data_keys;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_AUTHORITY_REPLACEMENT,
@@ -256,9 +254,5 @@ impl ReplicatedCommand for DropDataKeys {
             "vault.drop",
             format!("data-key/{}", self.before_version),
         )
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.drop_data_keys(context, self)
     }
 }

@@ -12,7 +12,7 @@ use crate::State;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, When};
 use crate::core::event::Event;
 use crate::core::format::FORMAT_KEK_MIGRATION;
 use crate::core::refusals::Decision;
@@ -27,6 +27,8 @@ const fn subject(command: &MigrateKek) -> &'static str {
 }
 
 impl ReplicatedCommand for MigrateKek {
+    const APPLY: Apply<Self> = State::migrate_kek;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_KEK_MIGRATION,
@@ -40,40 +42,14 @@ impl ReplicatedCommand for MigrateKek {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, ACTION, subject(self).to_owned())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        // Servers order migrations by this timestamp, so it must be unique.
-        let earlier = state.servers().filter_map(|server| server.kek_migration);
-        let requested_at_ms = earlier
-            .map(|migration| migration.requested_at_ms.saturating_add(1))
-            .fold(context.now.unix_millis(), i64::max);
-        for server in state.servers.by_id.values_mut() {
-            server.kek_migration = Some(KekMigration {
-                to_key_services: self.to_key_services,
-                requested_at_ms,
-            });
-        }
-        let leaf = self.audit_event(context);
-        state.append_leaf(context, leaf);
-        context.emit(Event::ServersChanged);
-        Ok(CommandResult::default())
-    }
 }
 
 impl ReviewedCommand for MigrateKek {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        // A running server has its keys in memory, so the migration can wait for approval even if the key service is
-        // lost.
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    /// A running server has its keys in memory, so the migration can wait for approval even if the key service is
+    /// lost.
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -81,5 +57,29 @@ impl ReviewedCommand for MigrateKek {
 
     fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
         vec![created(ACTION, subject(self), Fields::default())]
+    }
+}
+
+impl State {
+    fn migrate_kek(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &MigrateKek,
+    ) -> Decision<CommandResult> {
+        // Servers order migrations by this timestamp, so it must be unique.
+        let earlier = self.servers().filter_map(|server| server.kek_migration);
+        let requested_at_ms = earlier
+            .map(|migration| migration.requested_at_ms.saturating_add(1))
+            .fold(context.now.unix_millis(), i64::max);
+        for server in self.servers.by_id.values_mut() {
+            server.kek_migration = Some(KekMigration {
+                to_key_services: body.to_key_services,
+                requested_at_ms,
+            });
+        }
+        let leaf = body.audit_event(context);
+        self.append_leaf(context, leaf);
+        context.emit(Event::ServersChanged);
+        Ok(CommandResult::default())
     }
 }

@@ -20,7 +20,7 @@ use crate::cluster::servers::SERVER_KEY_LENGTH_MAX;
 use crate::cluster::settings::check_trust_domain_key;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::event::Event;
 use crate::core::format::FORMAT_AUTHORITY_REPLACEMENT;
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -243,6 +243,8 @@ impl State {
 }
 
 impl ReplicatedCommand for ReplaceTrustDomainKey {
+    const APPLY: Apply<Self> = State::replace_trust_domain_key;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_AUTHORITY_REPLACEMENT,
@@ -260,13 +262,11 @@ impl ReplicatedCommand for ReplaceTrustDomainKey {
             "trust-domain-key".to_owned(),
         )
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.replace_trust_domain_key(context, self)
-    }
 }
 
 impl ReplicatedCommand for ConfirmTrustDomainKey {
+    const APPLY: Apply<Self> = State::confirm_trust_domain_key;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_AUTHORITY_REPLACEMENT,
@@ -283,9 +283,5 @@ impl ReplicatedCommand for ConfirmTrustDomainKey {
             "trust-domain-key.confirm",
             format!("server/{}", self.node_id),
         )
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.confirm_trust_domain_key(context, self)
     }
 }

@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::state::v1::{VaultRecord, WrappedDataKey};
 use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::event::Event;
 use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST};
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -187,6 +187,8 @@ pub(crate) fn check_wrapped_key(key: &WrappedDataKey) -> Decision<()> {
 }
 
 impl ReplicatedCommand for WrapDataKey {
+    const APPLY: Apply<Self> = State::wrap_data_key;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -201,13 +203,11 @@ impl ReplicatedCommand for WrapDataKey {
         let id = self.key.as_ref().map_or(0, |key| key.node_id);
         leaf_with_subject(context, "vault.wrap", format!("server/{id}"))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.wrap_data_key(context, self)
-    }
 }
 
 impl ReplicatedCommand for PutVaultRecord {
+    const APPLY: Apply<Self> = State::put_vault_record;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -221,9 +221,5 @@ impl ReplicatedCommand for PutVaultRecord {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         let name = self.record.as_ref().map_or("", |record| &record.name);
         leaf_with_subject(context, "vault.put", name.to_owned())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.put_vault_record(context, self)
     }
 }

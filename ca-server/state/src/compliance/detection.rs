@@ -16,7 +16,7 @@ use mintmark_proto::mintmark::state::v1 as wire;
 use crate::State;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::operators::operator_leaf_subject;
@@ -179,6 +179,8 @@ impl State {
 }
 
 impl ReplicatedCommand for RecordFindings {
+    const APPLY: Apply<Self> = State::record_findings;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -192,13 +194,11 @@ impl ReplicatedCommand for RecordFindings {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "detection.record", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_findings(context, self)
-    }
 }
 
 impl ReplicatedCommand for WithholdAccess {
+    const APPLY: Apply<Self> = State::withhold_access;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -215,9 +215,5 @@ impl ReplicatedCommand for WithholdAccess {
             "operator.withhold",
             operator_leaf_subject(&self.operator_id),
         )
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.withhold_access(context, self)
     }
 }

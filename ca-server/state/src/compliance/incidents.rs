@@ -17,7 +17,7 @@ use crate::State;
 use crate::audit::actor_text;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{FORMAT_DUTIES_AFTER_CLOSING, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 
@@ -247,6 +247,8 @@ impl State {
 }
 
 impl ReplicatedCommand for OpenIncident {
+    const APPLY: Apply<Self> = State::open_incident;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -260,13 +262,11 @@ impl ReplicatedCommand for OpenIncident {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "incident.open", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.open_incident(context, self)
-    }
 }
 
 impl ReplicatedCommand for ChangeIncident {
+    const APPLY: Apply<Self> = State::change_incident;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -283,9 +283,5 @@ impl ReplicatedCommand for ChangeIncident {
             "incident.change",
             incident_leaf_subject(self.number),
         )
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.change_incident(context, self)
     }
 }

@@ -11,7 +11,7 @@ pub use mintmark_records::leaf::report_leaf_subject;
 use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::refusals::{CommandRefusal, Decision};
 
@@ -38,6 +38,8 @@ impl State {
 }
 
 impl ReplicatedCommand for RecordReport {
+    const APPLY: Apply<Self> = State::record_report;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -50,9 +52,5 @@ impl ReplicatedCommand for RecordReport {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "report.create", report_leaf_subject(self))
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_report(context, self)
     }
 }

@@ -27,16 +27,19 @@ pub const COMMAND_VERSION: u32 = 1;
 
 /// A message that can be the body of a command in the log.
 pub(crate) trait ReplicatedCommand {
-    /// Returns the guards that apply before [`Self::apply`]. They may depend on the command's fields.
+    /// Changes the state and appends the audit events. A refusal must leave the state unchanged.
+    const APPLY: Apply<Self>;
+
+    /// Returns the guards that apply before [`Self::APPLY`]. They may depend on the command's fields.
     fn rules(&self) -> Rules<'_>;
 
     /// Builds the audit event that identifies the command when it is rejected as a whole or is the subject of an
     /// approval request.
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf;
-
-    /// Changes the state and appends the audit events. A refusal must leave the state unchanged.
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult>;
 }
+
+/// The function that applies a command of type `C`.
+pub(crate) type Apply<C> = fn(&mut State, &mut ApplyContext<'_>, &C) -> Decision<CommandResult>;
 
 /// The guards of a command.
 pub(crate) struct Rules<'a> {
@@ -112,20 +115,20 @@ pub(crate) enum Review<'a> {
     /// operators.
     Exempt,
     /// Approvals and the site policy can apply, as specified by the command's [`ReviewedCommand`] implementation.
-    Required(&'a dyn ReviewedCommand),
+    Required(&'a dyn DynReviewedCommand),
 }
 
 /// A command that may require approval or be denied by the site policy.
-pub(crate) trait ReviewedCommand {
-    /// Returns true if the command grants privileges or has a destructive effect on the whole trust domain.
-    fn is_critical(&self, state: &State) -> bool;
+pub(crate) trait ReviewedCommand: Sized {
+    /// When the command grants privileges or has a destructive effect on the whole trust domain.
+    const CRITICAL: When<Self>;
 
-    /// Returns true if the site policy is evaluated for the command. A policy must not be able to block a revocation.
-    fn is_governed_by_policy(&self, state: &State) -> bool;
+    /// When the site policy is evaluated for the command. A policy must not be able to block a revocation.
+    const GOVERNED_BY_POLICY: When<Self>;
 
-    /// Returns true if the command may skip approval in an emergency because it limits damage or keeps the service
+    /// When the command may skip approval in an emergency because it limits damage or keeps the service
     /// running. It must not export the cluster's keys or change privileges for more than a day.
-    fn is_allowed_in_emergency(&self, now: Timestamp) -> bool;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp>;
 
     /// Encodes the objects that approvers rely on. A pending request is voided if these bytes change. Their hash is
     /// stored, so changing the encoding requires a new format.
@@ -137,12 +140,79 @@ pub(crate) trait ReviewedCommand {
     fn changes(&self, state: &State, actor: &Actor) -> Vec<Change>;
 }
 
+/// The condition under which a command of type `C` has a property.
+pub(crate) enum When<C, Input = State> {
+    Always,
+    Never,
+    If(fn(&C, &Input) -> bool),
+}
+
+impl<C, Input> When<C, Input> {
+    fn holds(&self, command: &C, input: &Input) -> bool {
+        match self {
+            Self::Always => true,
+            Self::Never => false,
+            Self::If(condition) => condition(command, input),
+        }
+    }
+}
+
+/// A [`ReviewedCommand`] of any type. A trait with constants cannot be used as a trait object.
+pub(crate) trait DynReviewedCommand {
+    fn is_critical(&self, state: &State) -> bool;
+    fn is_governed_by_policy(&self, state: &State) -> bool;
+    fn is_allowed_in_emergency(&self, now: Timestamp) -> bool;
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>>;
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change>;
+}
+
+impl<C: ReviewedCommand> DynReviewedCommand for C {
+    fn is_critical(&self, state: &State) -> bool {
+        C::CRITICAL.holds(self, state)
+    }
+
+    fn is_governed_by_policy(&self, state: &State) -> bool {
+        C::GOVERNED_BY_POLICY.holds(self, state)
+    }
+
+    fn is_allowed_in_emergency(&self, now: Timestamp) -> bool {
+        C::ALLOWED_IN_EMERGENCY.holds(self, &now)
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        ReviewedCommand::affected_objects(self, state)
+    }
+
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        ReviewedCommand::changes(self, state, actor)
+    }
+}
+
+fn apply<C: ReplicatedCommand>(
+    state: &mut State,
+    context: &mut ApplyContext<'_>,
+    command: &C,
+) -> Decision<CommandResult> {
+    C::APPLY(state, context, command)
+}
+
 macro_rules! commands {
     ($($name:ident,)*) => {
-        /// Returns the description of a command.
-        pub(crate) fn described(body: &Body) -> &dyn ReplicatedCommand {
-            match body {
-                $(Body::$name(command) => command,)*
+        impl ReplicatedCommand for Body {
+            const APPLY: Apply<Self> = |state, context, body| match body {
+                $(Self::$name(command) => apply(state, context, command),)*
+            };
+
+            fn rules(&self) -> Rules<'_> {
+                match self {
+                    $(Self::$name(command) => command.rules(),)*
+                }
+            }
+
+            fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+                match self {
+                    $(Self::$name(command) => command.audit_event(context),)*
+                }
             }
         }
 
@@ -206,8 +276,8 @@ commands! {
 
 /// Returns the part of a command's description that is used by approvals and the site policy, or `None` if the command
 /// is exempt.
-pub(crate) fn reviewed(body: &Body) -> Option<&dyn ReviewedCommand> {
-    match described(body).rules().review {
+pub(crate) fn reviewed(body: &Body) -> Option<&dyn DynReviewedCommand> {
+    match body.rules().review {
         Review::Exempt => None,
         Review::Required(command) => Some(command),
     }
@@ -227,7 +297,7 @@ pub fn is_known_command(command: &Command) -> bool {
 /// Returns the first format in which this actor's command may be written to the log.
 #[must_use]
 pub fn min_format(actor: &Actor, body: &Body) -> u32 {
-    described(body).rules().min_format.max(actor_format(actor))
+    body.rules().min_format.max(actor_format(actor))
 }
 
 /// Returns the earliest format that supports the actor's kind and every field that the actor sets.
@@ -269,25 +339,25 @@ fn actor_format(actor: &Actor) -> u32 {
 /// Returns the permission that an operator needs to send this command.
 #[must_use]
 pub fn required_permission(body: &Body) -> Needs {
-    described(body).rules().permission
+    body.rules().permission
 }
 
 /// Returns true if an SVID with an `admin` entry may send this command.
 #[must_use]
 pub fn accepts_admin_svid(body: &Body) -> bool {
-    described(body).rules().senders.contains(&Sender::Admin)
+    body.rules().senders.contains(&Sender::Admin)
 }
 
 /// Returns how a restore handles this command if the command was lost.
 #[must_use]
 pub fn after_restore(body: &Body) -> AfterRestore {
-    described(body).rules().after_restore
+    body.rules().after_restore
 }
 
 impl State {
     /// Checks that the actor may send this kind of command, and that the cluster's format allows it.
     pub(crate) fn check_rules(&self, context: &ApplyContext<'_>, body: &Body) -> Decision<()> {
-        let rules = described(body).rules();
+        let rules = body.rules();
         // Logs written in earlier formats can contain commands that their format did not support yet. These must be
         // rejected exactly as they originally were, so their rules check the format themselves.
         let min_format = rules.min_format.max(actor_format(context.actor));

@@ -9,7 +9,9 @@ use crate::State;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
@@ -64,6 +66,8 @@ impl State {
 }
 
 impl ReplicatedCommand for RaiseFormat {
+    const APPLY: Apply<Self> = State::raise_format;
+
     fn rules(&self) -> Rules<'_> {
         // `mintmark_api::cluster::format` checks that every server understands the new format.
         Rules {
@@ -78,24 +82,12 @@ impl ReplicatedCommand for RaiseFormat {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "cluster.format", format!("format/{}", self.format))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.raise_format(context, self)
-    }
 }
 
 impl ReviewedCommand for RaiseFormat {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())

@@ -6,7 +6,7 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, PruneExpired};
 use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::FORMAT_FIRST;
 use crate::core::refusals::Decision;
 
@@ -45,6 +45,8 @@ impl State {
 }
 
 impl ReplicatedCommand for PruneExpired {
+    const APPLY: Apply<Self> = |state, context, _| state.prune_expired(context);
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -57,9 +59,5 @@ impl ReplicatedCommand for PruneExpired {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "state.prune", String::new())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.prune_expired(context)
     }
 }

@@ -4,19 +4,21 @@ use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::{
-    Actor, CommandResult, CreateEntries, DeleteEntries, UpdateEntries,
-};
+use mintmark_proto::mintmark::raft::v1::{Actor, CreateEntries, DeleteEntries, UpdateEntries};
 use mintmark_proto::mintmark::state::v1::Entry;
 
 use crate::State;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::FORMAT_FIRST;
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateEntries {
+    const APPLY: Apply<Self> = State::create_entries;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -30,24 +32,13 @@ impl ReplicatedCommand for CreateEntries {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "entry.create", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.create_entries(context, self)
-    }
 }
 
 impl ReviewedCommand for CreateEntries {
-    fn is_critical(&self, state: &State) -> bool {
-        state.entries_give_privileges(self.entries.iter())
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> =
+        When::If(|body, state| state.entries_give_privileges(body.entries.iter()));
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -59,6 +50,8 @@ impl ReviewedCommand for CreateEntries {
 }
 
 impl ReplicatedCommand for UpdateEntries {
+    const APPLY: Apply<Self> = State::update_entries;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -72,24 +65,13 @@ impl ReplicatedCommand for UpdateEntries {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "entry.update", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.update_entries(context, self)
-    }
 }
 
 impl ReviewedCommand for UpdateEntries {
-    fn is_critical(&self, state: &State) -> bool {
-        state.entries_give_privileges(updated_entries(self))
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> =
+        When::If(|body, state| state.entries_give_privileges(updated_entries(body)));
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         let revisions = self.updates.iter().map(|update| {
@@ -106,6 +88,8 @@ impl ReviewedCommand for UpdateEntries {
 }
 
 impl ReplicatedCommand for DeleteEntries {
+    const APPLY: Apply<Self> = State::delete_entries;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -118,10 +102,6 @@ impl ReplicatedCommand for DeleteEntries {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "entry.delete", String::new())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.delete_entries(context, self)
     }
 }
 

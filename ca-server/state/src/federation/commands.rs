@@ -4,7 +4,7 @@ use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, CommandResult, PutFederation, RecordBundleFetch, RecordBundlePoll, RemoveFederation,
+    Actor, PutFederation, RecordBundleFetch, RecordBundlePoll, RemoveFederation,
 };
 use mintmark_proto::mintmark::state::v1::BundleEndpoint;
 
@@ -12,11 +12,15 @@ use crate::State;
 use crate::audit::changes::{Fields, diff};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for PutFederation {
+    const APPLY: Apply<Self> = State::put_federation;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -30,24 +34,12 @@ impl ReplicatedCommand for PutFederation {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "federation.update", self.trust_domain.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.put_federation(context, self)
-    }
 }
 
 impl ReviewedCommand for PutFederation {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         // A federation that was removed in the meantime must stay removed.
@@ -90,6 +82,8 @@ impl ReviewedCommand for PutFederation {
 }
 
 impl ReplicatedCommand for RemoveFederation {
+    const APPLY: Apply<Self> = State::remove_federation;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -103,13 +97,11 @@ impl ReplicatedCommand for RemoveFederation {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "federation.remove", self.trust_domain.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.remove_federation(context, self)
-    }
 }
 
 impl ReplicatedCommand for RecordBundleFetch {
+    const APPLY: Apply<Self> = State::record_bundle_fetch;
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.skipped_keys.is_empty() {
             true => FORMAT_RELEASE_0_3,
@@ -127,13 +119,11 @@ impl ReplicatedCommand for RecordBundleFetch {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "federation.refresh", self.trust_domain.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_bundle_fetch(context, self)
-    }
 }
 
 impl ReplicatedCommand for RecordBundlePoll {
+    const APPLY: Apply<Self> = |state, context, body| state.record_bundle_poll(context, body);
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GUARDS,
@@ -146,9 +136,5 @@ impl ReplicatedCommand for RecordBundlePoll {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "federation.poll", String::new())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_bundle_poll(context, self)
     }
 }

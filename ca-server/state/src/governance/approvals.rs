@@ -49,7 +49,7 @@ pub use self::requests::{ACTION_BYTES_MAX, OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_
 
 use crate::State;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::described;
+use crate::core::command::ReplicatedCommand as _;
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
@@ -323,7 +323,7 @@ impl State {
             return 0;
         };
         let asked_for = decode_action(&request.action);
-        let leaf = asked_for.map(|body| described(&body).audit_event(context));
+        let leaf = asked_for.map(|body| body.audit_event(context));
         let leaf = leaf.unwrap_or_default();
         let mut change = ApprovalChange {
             request: request.id.clone(),

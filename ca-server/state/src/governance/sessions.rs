@@ -21,7 +21,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use crate::State;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::operators::operator_leaf_subject;
@@ -156,6 +156,8 @@ impl State {
 }
 
 impl ReplicatedCommand for EndSession {
+    const APPLY: Apply<Self> = State::end_session;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -173,13 +175,11 @@ impl ReplicatedCommand for EndSession {
             operator_leaf_subject(&self.id),
         )
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.end_session(context, self)
-    }
 }
 
 impl ReplicatedCommand for EraseOperatorName {
+    const APPLY: Apply<Self> = State::erase_operator_name;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -197,13 +197,11 @@ impl ReplicatedCommand for EraseOperatorName {
             operator_leaf_subject(&self.id),
         )
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.erase_operator_name(context, self)
-    }
 }
 
 impl ReplicatedCommand for RecordSocketUse {
+    const APPLY: Apply<Self> = State::record_admin_socket_use;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -216,9 +214,5 @@ impl ReplicatedCommand for RecordSocketUse {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "private-socket.read", self.action.clone())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_admin_socket_use(context, self)
     }
 }

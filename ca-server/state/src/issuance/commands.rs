@@ -6,18 +6,22 @@ use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::intent::Subject;
-use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, Intent, IssueBatch};
+use mintmark_proto::mintmark::raft::v1::{Actor, Intent, IssueBatch};
 
 use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_FIRST, FORMAT_GRANTS, FORMAT_MESH_PROXIES, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
 use crate::governance::approvals::allowed_action;
 use crate::governance::privilege::relations::Budget;
 
 impl ReplicatedCommand for IssueBatch {
+    const APPLY: Apply<Self> = State::issue_batch;
+
     fn rules(&self) -> Rules<'_> {
         let formats = self.intents.iter().map(intent_format);
         // Each intent is authorized individually.
@@ -38,25 +42,15 @@ impl ReplicatedCommand for IssueBatch {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "svid.issue", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.issue_batch(context, self)
-    }
 }
 
 impl ReviewedCommand for IssueBatch {
-    fn is_critical(&self, _: &State) -> bool {
-        let mut intents = self.intents.iter();
+    const CRITICAL: When<Self> = When::If(|body, _| {
+        let mut intents = body.intents.iter();
         intents.any(|intent| matches!(intent.subject, Some(Subject::AdminMint(_))))
-    }
-
-    fn is_governed_by_policy(&self, state: &State) -> bool {
-        self.is_critical(state)
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    });
+    const GOVERNED_BY_POLICY: When<Self> = Self::CRITICAL;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())

@@ -14,7 +14,9 @@ use crate::State;
 use crate::audit::changes::diff;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::event::Event;
 use crate::core::format::FORMAT_KUBERNETES_CLUSTERS;
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -40,6 +42,8 @@ fn active_agents(state: &State, cluster: &str) -> Vec<SpiffeId> {
 }
 
 impl ReplicatedCommand for ConnectKubernetesCluster {
+    const APPLY: Apply<Self> = State::connect_kubernetes_cluster;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_KUBERNETES_CLUSTERS,
@@ -53,37 +57,13 @@ impl ReplicatedCommand for ConnectKubernetesCluster {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, CONNECT, subject(name_of(self)))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        let spec = self.cluster.clone().unwrap_or_default();
-        let cluster = ConnectedCluster::new(spec, context.now.unix_millis())?;
-        let known = state.connected_cluster(cluster.name());
-        if known.is_none() && state.kubernetes.len() >= CLUSTERS_MAX {
-            return Err(CommandRefusal::clusters_full(CLUSTERS_MAX));
-        }
-        state.kubernetes.insert(cluster.name().to_owned(), cluster);
-        state.append_leaf(context, self.audit_event(context));
-        for agent in active_agents(state, name_of(self)) {
-            state.log_agent_reset(&agent);
-            context.emit(Event::AgentChanged(agent));
-        }
-        Ok(CommandResult::default())
-    }
 }
 
 impl ReviewedCommand for ConnectKubernetesCluster {
     /// Once the cluster is connected, its admin can obtain the assigned identities without further approval.
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         let known = state.connected_cluster(name_of(self));
@@ -101,6 +81,8 @@ impl ReviewedCommand for ConnectKubernetesCluster {
 }
 
 impl ReplicatedCommand for DeleteKubernetesCluster {
+    const APPLY: Apply<Self> = State::delete_kubernetes_cluster;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_KUBERNETES_CLUSTERS,
@@ -117,19 +99,45 @@ impl ReplicatedCommand for DeleteKubernetesCluster {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, DELETE, subject(&self.name))
     }
+}
 
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        let deleted = ConnectedCluster::deleted(&self.name, context.now.unix_millis())?;
-        let known = state.connected_cluster(&self.name);
-        let is_full = state.kubernetes.len() >= CLUSTERS_MAX;
-        if known.map_or(!self.even_unknown || is_full, ConnectedCluster::is_deleted) {
-            return Err(CommandRefusal::no_connected_cluster(&self.name));
+impl State {
+    fn connect_kubernetes_cluster(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &ConnectKubernetesCluster,
+    ) -> Decision<CommandResult> {
+        let spec = body.cluster.clone().unwrap_or_default();
+        let cluster = ConnectedCluster::new(spec, context.now.unix_millis())?;
+        let known = self.connected_cluster(cluster.name());
+        if known.is_none() && self.kubernetes.len() >= CLUSTERS_MAX {
+            return Err(CommandRefusal::clusters_full(CLUSTERS_MAX));
         }
-        state.kubernetes.insert(self.name.clone(), deleted);
-        state.append_leaf(context, self.audit_event(context));
+        self.kubernetes.insert(cluster.name().to_owned(), cluster);
+        self.append_leaf(context, body.audit_event(context));
+        for agent in active_agents(self, name_of(body)) {
+            self.log_agent_reset(&agent);
+            context.emit(Event::AgentChanged(agent));
+        }
+        Ok(CommandResult::default())
+    }
+
+    fn delete_kubernetes_cluster(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &DeleteKubernetesCluster,
+    ) -> Decision<CommandResult> {
+        let deleted = ConnectedCluster::deleted(&body.name, context.now.unix_millis())?;
+        let known = self.connected_cluster(&body.name);
+        let is_full = self.kubernetes.len() >= CLUSTERS_MAX;
+        if known.map_or(!body.even_unknown || is_full, ConnectedCluster::is_deleted) {
+            return Err(CommandRefusal::no_connected_cluster(&body.name));
+        }
+        self.kubernetes.insert(body.name.clone(), deleted);
+        self.append_leaf(context, body.audit_event(context));
         // The records of banned agents are kept, so that reconnecting the cluster does not lift the ban.
-        for agent in active_agents(state, &self.name) {
-            state.remove_agent(context, agent, DELETE);
+        for agent in active_agents(self, &body.name) {
+            self.remove_agent(context, agent, DELETE);
         }
         Ok(CommandResult::default())
     }

@@ -5,8 +5,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, ChangeSecretAccess, CommandResult, CreateSecret, DeleteSecret, ReleaseSecret,
-    UpdateSecret,
+    Actor, ChangeSecretAccess, CreateSecret, DeleteSecret, ReleaseSecret, UpdateSecret,
 };
 
 use super::{secret_access_action, secret_access_leaf_subject, secret_leaf_subject};
@@ -15,11 +14,15 @@ use crate::audit::changes::objects::entry_fields;
 use crate::audit::changes::{Fields, SECRETS, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateSecret {
+    const APPLY: Apply<Self> = State::create_secret;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -34,13 +37,11 @@ impl ReplicatedCommand for CreateSecret {
         let name = self.secret.as_ref().map_or("", |secret| &secret.name);
         leaf_with_subject(context, "secret.create", secret_leaf_subject(name))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.create_secret(context, self)
-    }
 }
 
 impl ReplicatedCommand for UpdateSecret {
+    const APPLY: Apply<Self> = State::update_secret;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -58,13 +59,11 @@ impl ReplicatedCommand for UpdateSecret {
         };
         leaf_with_subject(context, action, secret_leaf_subject(&self.name))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.update_secret(context, self)
-    }
 }
 
 impl ReplicatedCommand for DeleteSecret {
+    const APPLY: Apply<Self> = State::delete_secret;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -78,13 +77,11 @@ impl ReplicatedCommand for DeleteSecret {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "secret.delete", secret_leaf_subject(&self.name))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.delete_secret(context, self)
-    }
 }
 
 impl ReplicatedCommand for ChangeSecretAccess {
+    const APPLY: Apply<Self> = State::change_secret_access;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -102,24 +99,12 @@ impl ReplicatedCommand for ChangeSecretAccess {
         let subject = secret_access_leaf_subject(&self.name, &self.entry_id);
         leaf_with_subject(context, secret_access_action(self.allow), subject)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.change_secret_access(context, self)
-    }
 }
 
 impl ReviewedCommand for ChangeSecretAccess {
-    fn is_critical(&self, _: &State) -> bool {
-        false
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        self.allow
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Never;
+    const GOVERNED_BY_POLICY: When<Self> = When::If(|body, _| body.allow);
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -144,6 +129,8 @@ impl ReviewedCommand for ChangeSecretAccess {
 }
 
 impl ReplicatedCommand for ReleaseSecret {
+    const APPLY: Apply<Self> = State::release_secret;
+
     fn rules(&self) -> Rules<'_> {
         // `check_secret_release` checks that the agent serves the entry.
         Rules {
@@ -157,9 +144,5 @@ impl ReplicatedCommand for ReleaseSecret {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "secret.release", secret_leaf_subject(&self.name))
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.release_secret(context, self)
     }
 }

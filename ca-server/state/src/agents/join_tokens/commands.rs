@@ -6,17 +6,21 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, CreateJoinToken, RevokeJoinToken};
+use mintmark_proto::mintmark::raft::v1::{Actor, CreateJoinToken, RevokeJoinToken};
 
 use super::join_token_leaf_subject;
 use crate::State;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_NON_VOTERS};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateJoinToken {
+    const APPLY: Apply<Self> = State::create_join_token;
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.token.as_ref().is_some_and(|token| token.non_voter) {
             true => FORMAT_NON_VOTERS,
@@ -36,26 +40,16 @@ impl ReplicatedCommand for CreateJoinToken {
         let subject = token.map(|token| join_token_leaf_subject(&token.token_sha256));
         leaf_with_subject(context, "token.create", subject.unwrap_or_default())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.create_join_token(context, self)
-    }
 }
 
 impl ReviewedCommand for CreateJoinToken {
-    fn is_critical(&self, state: &State) -> bool {
-        let token = self.token.clone().unwrap_or_default();
-        state.entries_give_privileges(self.alias_entry.iter())
+    const CRITICAL: When<Self> = When::If(|body, state| {
+        let token = body.token.clone().unwrap_or_default();
+        state.entries_give_privileges(body.alias_entry.iter())
             || state.token_gives_privileges(&token.alias_spiffe_id, &token.token_sha256)
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    });
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -83,6 +77,8 @@ impl ReviewedCommand for CreateJoinToken {
 }
 
 impl ReplicatedCommand for RevokeJoinToken {
+    const APPLY: Apply<Self> = State::revoke_join_token;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GUARDS,
@@ -99,9 +95,5 @@ impl ReplicatedCommand for RevokeJoinToken {
             "token.revoke",
             join_token_leaf_subject(&self.token_sha256),
         )
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.revoke_join_token(context, self)
     }
 }

@@ -2,22 +2,23 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::{
-    Actor, ChangeWitnesses, CommandResult, RecordCosignatures,
-};
+use mintmark_proto::mintmark::raft::v1::{Actor, ChangeWitnesses, RecordCosignatures};
 use prost::Message as _;
 
-use crate::State;
 use crate::audit::changes::diff;
 use crate::audit::changes::objects::witness_fields;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::FORMAT_WITNESSES;
 use crate::core::refusals::Decision;
-use crate::witness_mode_name;
+use crate::{State, witness_mode_name};
 
 impl ReplicatedCommand for ChangeWitnesses {
+    const APPLY: Apply<Self> = State::change_witnesses;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_WITNESSES,
@@ -31,24 +32,12 @@ impl ReplicatedCommand for ChangeWitnesses {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "witnesses.change", "witnesses".to_owned())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.change_witnesses(context, self)
-    }
 }
 
 impl ReviewedCommand for ChangeWitnesses {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         let settings = state.witness_status().and_then(|one| one.settings.clone());
@@ -64,6 +53,8 @@ impl ReviewedCommand for ChangeWitnesses {
 }
 
 impl ReplicatedCommand for RecordCosignatures {
+    const APPLY: Apply<Self> = State::record_cosignatures;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_WITNESSES,
@@ -76,9 +67,5 @@ impl ReplicatedCommand for RecordCosignatures {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "checkpoint.cosign", String::new())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_cosignatures(context, self)
     }
 }

@@ -2,21 +2,22 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::{
-    Actor, CommandResult, ControlReplacement, ReplaceAuthorities,
-};
+use mintmark_proto::mintmark::raft::v1::{Actor, ControlReplacement, ReplaceAuthorities};
 
 use super::refused_replacement_leaf;
-use crate::State;
 use crate::audit::changes::{Fields, created};
-use crate::authority_kind_name;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::FORMAT_AUTHORITY_REPLACEMENT;
 use crate::core::refusals::Decision;
+use crate::{State, authority_kind_name};
 
 impl ReplicatedCommand for ReplaceAuthorities {
+    const APPLY: Apply<Self> = State::replace_authorities;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_AUTHORITY_REPLACEMENT,
@@ -30,24 +31,12 @@ impl ReplicatedCommand for ReplaceAuthorities {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "replacement.start", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.replace_authorities(context, self)
-    }
 }
 
 impl ReviewedCommand for ReplaceAuthorities {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        false
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        true
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Never;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Always;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -62,6 +51,8 @@ impl ReviewedCommand for ReplaceAuthorities {
 }
 
 impl ReplicatedCommand for ControlReplacement {
+    const APPLY: Apply<Self> = State::control_replacement;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_AUTHORITY_REPLACEMENT,
@@ -75,24 +66,12 @@ impl ReplicatedCommand for ControlReplacement {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         refused_replacement_leaf(context, self)
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.control_replacement(context, self)
-    }
 }
 
 impl ReviewedCommand for ControlReplacement {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        false
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        true
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Never;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Always;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())

@@ -4,18 +4,20 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::{
-    Actor, AdoptAgent, BeginEpoch, CommandResult, HoldIssuing, NoteBackup,
-};
+use mintmark_proto::mintmark::raft::v1::{Actor, AdoptAgent, BeginEpoch, HoldIssuing, NoteBackup};
 
 use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3, server_format};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for BeginEpoch {
+    const APPLY: Apply<Self> = State::begin_epoch;
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.bans.is_empty() {
             true => FORMAT_EPOCHS,
@@ -33,24 +35,12 @@ impl ReplicatedCommand for BeginEpoch {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "cluster.epoch", format!("epoch/{}", self.epoch))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.begin_epoch(context, self)
-    }
 }
 
 impl ReviewedCommand for BeginEpoch {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -66,6 +56,8 @@ impl ReviewedCommand for BeginEpoch {
 }
 
 impl ReplicatedCommand for HoldIssuing {
+    const APPLY: Apply<Self> = State::hold_issuing;
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match (self.issued_at_ms, self.not_after_ms) {
             (0, 0) => FORMAT_EPOCHS,
@@ -83,13 +75,11 @@ impl ReplicatedCommand for HoldIssuing {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "cluster.hold", self.agent_id.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.hold_issuing(context, self)
-    }
 }
 
 impl ReplicatedCommand for AdoptAgent {
+    const APPLY: Apply<Self> = State::adopt_agent;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_EPOCHS,
@@ -103,13 +93,11 @@ impl ReplicatedCommand for AdoptAgent {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "agent.adopt", self.agent_id.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.adopt_agent(context, self)
-    }
 }
 
 impl ReplicatedCommand for NoteBackup {
+    const APPLY: Apply<Self> = State::record_backup;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_EPOCHS,
@@ -123,24 +111,12 @@ impl ReplicatedCommand for NoteBackup {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "backup.create", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_backup(context, self)
-    }
 }
 
 impl ReviewedCommand for NoteBackup {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())

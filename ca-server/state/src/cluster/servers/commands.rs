@@ -3,20 +3,24 @@
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, AdmitServer, CommandResult, ForgetServer, RecordSvidPrefix, RemoveServer,
+    Actor, AdmitServer, ForgetServer, RecordSvidPrefix, RemoveServer,
 };
 
 use crate::State;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{
     FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_GUARDS, FORMAT_RELEASE_0_3, server_format,
 };
 use crate::core::refusals::{CommandRefusal, Decision};
 
 impl ReplicatedCommand for AdmitServer {
+    const APPLY: Apply<Self> = State::admit_server;
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.pod.is_empty() && self.pod_token_sha256.is_empty() {
             true => FORMAT_FIRST,
@@ -39,13 +43,11 @@ impl ReplicatedCommand for AdmitServer {
         let id = self.server.as_ref().map_or(0, |server| server.node_id);
         leaf_with_subject(context, "server.admit", format!("server/{id}"))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.admit_server(context, self)
-    }
 }
 
 impl ReplicatedCommand for RemoveServer {
+    const APPLY: Apply<Self> = State::remove_server;
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.compromised {
             true => FORMAT_AUTHORITY_REPLACEMENT,
@@ -66,24 +68,12 @@ impl ReplicatedCommand for RemoveServer {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "server.remove", format!("server/{}", self.node_id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.remove_server(context, self)
-    }
 }
 
 impl ReviewedCommand for RemoveServer {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        false
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        true
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Never;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Always;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         let server = state.server(self.node_id);
@@ -102,6 +92,8 @@ impl ReviewedCommand for RemoveServer {
 }
 
 impl ReplicatedCommand for ForgetServer {
+    const APPLY: Apply<Self> = State::forget_server;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -115,13 +107,11 @@ impl ReplicatedCommand for ForgetServer {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "server.forget", format!("server/{}", self.node_id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.forget_server(context, self)
-    }
 }
 
 impl ReplicatedCommand for RecordSvidPrefix {
+    const APPLY: Apply<Self> = State::record_svid_prefix;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GUARDS,
@@ -138,9 +128,5 @@ impl ReplicatedCommand for RecordSvidPrefix {
             "server.svid-prefix",
             format!("server/{}", context.actor.node_id),
         )
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.record_svid_prefix(context, self)
     }
 }

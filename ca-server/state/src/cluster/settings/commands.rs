@@ -2,20 +2,23 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, CommandResult, InitializeCluster};
+use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, InitializeCluster};
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
 
 use super::keeps_for_a_time;
-use crate::State;
 use crate::audit::changes::{Fields, diff};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
-use crate::to_key_values;
+use crate::{State, to_key_values};
 
 impl ReplicatedCommand for InitializeCluster {
+    const APPLY: Apply<Self> = State::initialize_cluster;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_FIRST,
@@ -29,13 +32,11 @@ impl ReplicatedCommand for InitializeCluster {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "cluster.initialize", self.trust_domain.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.initialize_cluster(context, self)
-    }
 }
 
 impl ReplicatedCommand for ChangeSettings {
+    const APPLY: Apply<Self> = State::change_settings;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: self.settings.as_ref().map_or(FORMAT_FIRST, settings_format),
@@ -49,24 +50,12 @@ impl ReplicatedCommand for ChangeSettings {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "settings.change", "settings".to_owned())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.change_settings(context, self)
-    }
 }
 
 impl ReviewedCommand for ChangeSettings {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         Ok(state.require_settings()?.revision.to_be_bytes().to_vec())

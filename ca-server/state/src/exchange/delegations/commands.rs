@@ -2,16 +2,17 @@
 
 use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateDelegation, EndDelegation};
+use mintmark_proto::mintmark::raft::v1::{CreateDelegation, EndDelegation};
 
 use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
-use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateDelegation {
+    const APPLY: Apply<Self> = State::create_delegation;
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.entry_ids.is_empty() {
             true => FORMAT_RELEASE_0_3,
@@ -29,13 +30,11 @@ impl ReplicatedCommand for CreateDelegation {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "delegation.create", self.program.clone())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.create_delegation(context, self)
-    }
 }
 
 impl ReplicatedCommand for EndDelegation {
+    const APPLY: Apply<Self> = State::end_delegation;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -48,9 +47,5 @@ impl ReplicatedCommand for EndDelegation {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "delegation.end", self.program.clone())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.end_delegation(context, self)
     }
 }

@@ -4,9 +4,7 @@ use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::exchange::v1::TokenIssuer;
-use mintmark_proto::mintmark::raft::v1::{
-    Actor, CommandResult, ExchangeToken, PutTokenIssuer, RemoveTokenIssuer,
-};
+use mintmark_proto::mintmark::raft::v1::{Actor, ExchangeToken, PutTokenIssuer, RemoveTokenIssuer};
 use prost::Message as _;
 
 use super::{exchange_leaf, token_issuer_leaf_subject};
@@ -15,11 +13,15 @@ use crate::audit::changes::diff;
 use crate::audit::changes::objects::token_issuer_fields;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for PutTokenIssuer {
+    const APPLY: Apply<Self> = State::put_token_issuer;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -34,24 +36,12 @@ impl ReplicatedCommand for PutTokenIssuer {
         let name = self.issuer.as_ref().map_or("", |issuer| &issuer.name);
         leaf_with_subject(context, "issuer.create", token_issuer_leaf_subject(name))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.put_token_issuer(context, self)
-    }
 }
 
 impl ReviewedCommand for PutTokenIssuer {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         // An issuer that was removed in the meantime must stay removed.
@@ -82,6 +72,8 @@ impl ReviewedCommand for PutTokenIssuer {
 }
 
 impl ReplicatedCommand for RemoveTokenIssuer {
+    const APPLY: Apply<Self> = State::remove_token_issuer;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -99,13 +91,11 @@ impl ReplicatedCommand for RemoveTokenIssuer {
             token_issuer_leaf_subject(&self.name),
         )
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.remove_token_issuer(context, self)
-    }
 }
 
 impl ReplicatedCommand for ExchangeToken {
+    const APPLY: Apply<Self> = State::exchange_token;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -118,9 +108,5 @@ impl ReplicatedCommand for ExchangeToken {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         exchange_leaf(context, self, String::new())
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.exchange_token(context, self)
     }
 }

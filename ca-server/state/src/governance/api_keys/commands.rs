@@ -5,19 +5,21 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::{
-    Actor, CommandResult, CreateApiKey, RevokeApiKey, RotateApiKey,
-};
+use mintmark_proto::mintmark::raft::v1::{Actor, CreateApiKey, RevokeApiKey, RotateApiKey};
 
 use super::api_key_leaf_subject;
 use crate::State;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_GRANTS, FORMAT_GUARDS};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateApiKey {
+    const APPLY: Apply<Self> = State::create_api_key;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -32,24 +34,15 @@ impl ReplicatedCommand for CreateApiKey {
         let id = self.key.as_ref().map_or("", |key| &key.id);
         leaf_with_subject(context, "key.create", api_key_leaf_subject(id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.create_api_key(context, self)
-    }
 }
 
 impl ReviewedCommand for CreateApiKey {
-    fn is_critical(&self, state: &State) -> bool {
-        state.new_key_gives_privileges(self.key.as_ref().map(|key| key.id.as_str()))
-    }
-
-    fn is_governed_by_policy(&self, state: &State) -> bool {
-        state.format_version() >= FORMAT_GUARDS
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::If(|body, state| {
+        state.new_key_gives_privileges(body.key.as_ref().map(|key| key.id.as_str()))
+    });
+    const GOVERNED_BY_POLICY: When<Self> =
+        When::If(|_, state| state.format_version() >= FORMAT_GUARDS);
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -65,6 +58,8 @@ impl ReviewedCommand for CreateApiKey {
 }
 
 impl ReplicatedCommand for RotateApiKey {
+    const APPLY: Apply<Self> = State::rotate_api_key;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -78,24 +73,12 @@ impl ReplicatedCommand for RotateApiKey {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "key.rotate", api_key_leaf_subject(&self.id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.rotate_api_key(context, self)
-    }
 }
 
 impl ReviewedCommand for RotateApiKey {
-    fn is_critical(&self, state: &State) -> bool {
-        state.key_gives_privileges(&self.id)
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::If(|body, state| state.key_gives_privileges(&body.id));
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -111,6 +94,8 @@ impl ReviewedCommand for RotateApiKey {
 }
 
 impl ReplicatedCommand for RevokeApiKey {
+    const APPLY: Apply<Self> = State::revoke_api_key;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -123,9 +108,5 @@ impl ReplicatedCommand for RevokeApiKey {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "key.revoke", api_key_leaf_subject(&self.id))
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.revoke_api_key(context, self)
     }
 }

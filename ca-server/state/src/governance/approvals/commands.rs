@@ -8,8 +8,8 @@ use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, AddAuthenticator, ApproveAction, ChangeApprovalRule, ChangePolicy, CommandResult,
-    DenyAction, OpenRequest, WithdrawAuthenticator,
+    Actor, AddAuthenticator, ApproveAction, ChangeApprovalRule, ChangePolicy, DenyAction,
+    OpenRequest, WithdrawAuthenticator,
 };
 use prost::Message as _;
 
@@ -24,12 +24,14 @@ use crate::audit::changes::{Fields, created, diff};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
-    Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, described,
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
 use crate::core::format::{FORMAT_GUARDS, FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 impl ReplicatedCommand for ChangeApprovalRule {
+    const APPLY: Apply<Self> = State::change_approval_rule;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -43,24 +45,12 @@ impl ReplicatedCommand for ChangeApprovalRule {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "approvals.change", "approvals".to_owned())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.change_approval_rule(context, self)
-    }
 }
 
 impl ReviewedCommand for ChangeApprovalRule {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         let rule = state.approval_rule().copied().unwrap_or_default();
@@ -83,12 +73,14 @@ impl ReviewedCommand for ChangeApprovalRule {
 }
 
 impl ReplicatedCommand for OpenRequest {
+    const APPLY: Apply<Self> = State::open_request;
+
     fn rules(&self) -> Rules<'_> {
         let action_format = match decode_action(&self.action) {
             // All releases reject undecodable and nested requests. Don't recurse into a nested request, since the depth
             // would be unbounded.
             None | Some(Body::OpenRequest(_)) => FORMAT_RELEASE_0_3,
-            Some(action) => described(&action).rules().min_format,
+            Some(action) => action.rules().min_format,
         };
         Rules {
             min_format: action_format.max(FORMAT_RELEASE_0_3),
@@ -102,26 +94,16 @@ impl ReplicatedCommand for OpenRequest {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "request.open", request_leaf_subject(&self.id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.open_request(context, self)
-    }
 }
 
 impl ReviewedCommand for OpenRequest {
-    fn is_critical(&self, _: &State) -> bool {
-        false
-    }
-
-    fn is_governed_by_policy(&self, state: &State) -> bool {
+    const CRITICAL: When<Self> = When::Never;
+    const GOVERNED_BY_POLICY: When<Self> = When::If(|body, state| {
         let is_known = |id: RequestId| state.approvals.requests.contains_key(&id);
-        !self.id.parse().is_ok_and(is_known)
-            && decode_action(&self.action).is_some_and(|one| state.is_governed_by_policy(&one))
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+        !body.id.parse().is_ok_and(is_known)
+            && decode_action(&body.action).is_some_and(|one| state.is_governed_by_policy(&one))
+    });
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -135,6 +117,8 @@ impl ReviewedCommand for OpenRequest {
 }
 
 impl ReplicatedCommand for ApproveAction {
+    const APPLY: Apply<Self> = State::approve_action;
+
     fn rules(&self) -> Rules<'_> {
         let senders = match self.assertion {
             // The authenticator identifies its owner.
@@ -153,13 +137,11 @@ impl ReplicatedCommand for ApproveAction {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "request.approve", request_leaf_subject(&self.id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.approve_action(context, self)
-    }
 }
 
 impl ReplicatedCommand for DenyAction {
+    const APPLY: Apply<Self> = State::deny_action;
+
     fn rules(&self) -> Rules<'_> {
         // `deny_action` checks that the request is the caller's own, or that the caller may approve.
         Rules {
@@ -174,13 +156,15 @@ impl ReplicatedCommand for DenyAction {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "request.deny", request_leaf_subject(&self.id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.deny_action(context, self)
-    }
 }
 
 impl ReplicatedCommand for AllowOnce {
+    const APPLY: Apply<Self> = |_, _, _| {
+        Err(CommandRefusal::invalid(
+            "this command is valid only in an approval request",
+        ))
+    };
+
     fn rules(&self) -> Rules<'_> {
         let min_format = match &self.action {
             Some(Allowed::AdmitServer(server)) if server.non_voter => FORMAT_NON_VOTERS,
@@ -203,36 +187,24 @@ impl ReplicatedCommand for AllowOnce {
         let (action, subject) = audit_action_and_subject(self);
         leaf_with_subject(context, action, subject.to_owned())
     }
-
-    fn apply(&self, _: &mut State, _: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        Err(CommandRefusal::invalid(
-            "this command is valid only in an approval request",
-        ))
-    }
 }
 
 impl ReviewedCommand for AllowOnce {
-    fn is_critical(&self, state: &State) -> bool {
-        match &self.action {
-            Some(Allowed::JoinNode(token)) => {
-                state.token_gives_privileges(&token.alias_spiffe_id, &token.token_sha256)
-            }
-            Some(Allowed::RotateKey(key)) => state.key_gives_privileges(&key.id),
-            Some(Allowed::CreateKey(_)) => state.new_key_gives_privileges(None),
-            _ => true,
+    const CRITICAL: When<Self> = When::If(|body, state| match &body.action {
+        Some(Allowed::JoinNode(token)) => {
+            state.token_gives_privileges(&token.alias_spiffe_id, &token.token_sha256)
         }
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        Some(Allowed::RotateKey(key)) => state.key_gives_privileges(&key.id),
+        Some(Allowed::CreateKey(_)) => state.new_key_gives_privileges(None),
+        _ => true,
+    });
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::If(|body, _| {
         matches!(
-            self.action,
+            body.action,
             Some(Allowed::Mint(_) | Allowed::ConfirmRestore(_) | Allowed::PrepareAuthority(_))
         )
-    }
+    });
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -245,6 +217,8 @@ impl ReviewedCommand for AllowOnce {
 }
 
 impl ReplicatedCommand for AddAuthenticator {
+    const APPLY: Apply<Self> = State::add_authenticator;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -259,24 +233,12 @@ impl ReplicatedCommand for AddAuthenticator {
         // The ID is only determined when the command is applied.
         leaf_with_subject(context, "authenticator.add", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.add_authenticator(context, self)
-    }
 }
 
 impl ReviewedCommand for AddAuthenticator {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
         Ok(Vec::new())
@@ -293,6 +255,8 @@ impl ReviewedCommand for AddAuthenticator {
 }
 
 impl ReplicatedCommand for WithdrawAuthenticator {
+    const APPLY: Apply<Self> = State::withdraw_authenticator;
+
     fn rules(&self) -> Rules<'_> {
         // `withdraw_authenticator` checks who owns the authenticator.
         Rules {
@@ -311,13 +275,11 @@ impl ReplicatedCommand for WithdrawAuthenticator {
             authenticator_leaf_subject(&self.id),
         )
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.withdraw_authenticator(context, self)
-    }
 }
 
 impl ReplicatedCommand for ChangePolicy {
+    const APPLY: Apply<Self> = State::change_policy;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -331,25 +293,13 @@ impl ReplicatedCommand for ChangePolicy {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "policy.change", "policy".to_owned())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.change_policy(context, self)
-    }
 }
 
 impl ReviewedCommand for ChangePolicy {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        // A faulty policy must not block its own repair.
-        false
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    /// A faulty policy must not block its own repair.
+    const GOVERNED_BY_POLICY: When<Self> = When::Never;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         Ok(state.policy().revision.to_be_bytes().to_vec())

@@ -24,7 +24,7 @@ use prost::Message as _;
 use super::{decode_action, end};
 use crate::State;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, UsedApproval};
-use crate::core::command::described;
+use crate::core::command::ReplicatedCommand as _;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, Decision, to_stored_result};
 
@@ -125,9 +125,9 @@ impl State {
                 is_used_up: true,
             });
             context.changes = state.changes_for_audit(context, action);
-            let decided = described(action).apply(state, context);
+            let decided = Body::APPLY(state, context, action);
             decided.unwrap_or_else(|refused| {
-                let leaf = described(action).audit_event(context);
+                let leaf = action.audit_event(context);
                 state.append_denial(context, leaf, &refused);
                 refused.into_command_result()
             })

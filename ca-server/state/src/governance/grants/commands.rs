@@ -5,7 +5,7 @@ use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, CommandResult, ConfirmGrant, EnableGovernance, EndGrant, PutGrant,
+    Actor, ConfirmGrant, EnableGovernance, EndGrant, PutGrant,
 };
 use mintmark_proto::mintmark::state::v1 as pb;
 use prost::Message as _;
@@ -14,12 +14,16 @@ use super::{confirmed_grant, grant_leaf_subject};
 use crate::State;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
 use crate::governance::approvals::ELEVATION_MAX;
 
 impl ReplicatedCommand for PutGrant {
+    const APPLY: Apply<Self> = State::put_grant;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -34,25 +38,15 @@ impl ReplicatedCommand for PutGrant {
         let id = self.grant.as_ref().map_or("", |grant| &grant.id);
         leaf_with_subject(context, "grant.create", grant_leaf_subject(id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.put_grant(context, self)
-    }
 }
 
 impl ReviewedCommand for PutGrant {
-    fn is_critical(&self, state: &State) -> bool {
-        !state.only_narrows(self)
-    }
-
-    fn is_governed_by_policy(&self, state: &State) -> bool {
-        self.is_critical(state)
-    }
-
-    fn is_allowed_in_emergency(&self, now: Timestamp) -> bool {
+    const CRITICAL: When<Self> = When::If(|body, state| !state.only_narrows(body));
+    const GOVERNED_BY_POLICY: When<Self> = Self::CRITICAL;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::If(|body, now| {
         let latest = now.saturating_add(ELEVATION_MAX);
-        parsed_grant(self).is_some_and(|grant| grant.until.is_some_and(|end| end <= latest))
-    }
+        parsed_grant(body).is_some_and(|grant| grant.until.is_some_and(|end| end <= latest))
+    });
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         let id = self.grant.as_ref().map_or("", |grant| &grant.id);
@@ -72,6 +66,8 @@ impl ReviewedCommand for PutGrant {
 }
 
 impl ReplicatedCommand for EndGrant {
+    const APPLY: Apply<Self> = State::end_grant;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -85,13 +81,11 @@ impl ReplicatedCommand for EndGrant {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "grant.end", grant_leaf_subject(&self.id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.end_grant(context, self)
-    }
 }
 
 impl ReplicatedCommand for ConfirmGrant {
+    const APPLY: Apply<Self> = State::confirm_grant;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_RELEASE_0_3,
@@ -105,24 +99,12 @@ impl ReplicatedCommand for ConfirmGrant {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "grant.confirm", grant_leaf_subject(&self.id))
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.confirm_grant(context, self)
-    }
 }
 
 impl ReviewedCommand for ConfirmGrant {
-    fn is_critical(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        true
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::Always;
+    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         Ok(encoded_grant(state, &self.id))
@@ -138,6 +120,8 @@ impl ReviewedCommand for ConfirmGrant {
 }
 
 impl ReplicatedCommand for EnableGovernance {
+    const APPLY: Apply<Self> = State::enable_governance;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -151,10 +135,6 @@ impl ReplicatedCommand for EnableGovernance {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         let id = self.first.as_ref().map_or("", |grant| &grant.id);
         leaf_with_subject(context, "governance.enable", grant_leaf_subject(id))
-    }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.enable_governance(context, self)
     }
 }
 

@@ -3,18 +3,22 @@
 use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, PutOperator, SetOperatorState};
+use mintmark_proto::mintmark::raft::v1::{Actor, PutOperator, SetOperatorState};
 
 use super::{operator_leaf_subject, operator_state_action};
 use crate::State;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::command::{
+    Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
+};
 use crate::core::format::FORMAT_GRANTS;
 use crate::core::refusals::{CommandRefusal, Decision};
 
 impl ReplicatedCommand for PutOperator {
+    const APPLY: Apply<Self> = State::put_operator;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -28,13 +32,11 @@ impl ReplicatedCommand for PutOperator {
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "operator.sign-in", String::new())
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.put_operator(context, self)
-    }
 }
 
 impl ReplicatedCommand for SetOperatorState {
+    const APPLY: Apply<Self> = State::set_operator_state;
+
     fn rules(&self) -> Rules<'_> {
         Rules {
             min_format: FORMAT_GRANTS,
@@ -55,24 +57,12 @@ impl ReplicatedCommand for SetOperatorState {
             operator_leaf_subject(&self.id),
         )
     }
-
-    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        state.set_operator_state(context, self)
-    }
 }
 
 impl ReviewedCommand for SetOperatorState {
-    fn is_critical(&self, _: &State) -> bool {
-        !self.suspended
-    }
-
-    fn is_governed_by_policy(&self, _: &State) -> bool {
-        !self.suspended
-    }
-
-    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        false
-    }
+    const CRITICAL: When<Self> = When::If(|body, _| !body.suspended);
+    const GOVERNED_BY_POLICY: When<Self> = When::If(|body, _| !body.suspended);
+    const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         let operator = self.id.parse().ok().and_then(|id| state.operator(&id));
