@@ -30,7 +30,7 @@ use mintmark_proto::mintmark::raft::v1::{
     AcknowledgeBundle, AttestNode, BanAgent, CommandResult, EvictAgent, ItemResult, RecordResume,
     acknowledge_bundle,
 };
-use mintmark_proto::mintmark::state::v1::AttestedNode;
+use mintmark_proto::mintmark::state::v1::{AttestedNode, Snapshot};
 pub(crate) use mintmark_records::join_token::{
     JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX, join_token_hash,
 };
@@ -46,6 +46,7 @@ use crate::core::format::{
 };
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 
 /// How long an agent can be offline before it must attest again.
 pub const RESUME_OFFLINE_MAX: Duration = Duration::from_secs(30 * 86_400);
@@ -122,7 +123,7 @@ impl AttestedAgents {
     }
 
     /// Returns the agent that joined using the token with this hash.
-    pub(crate) fn find_by_join_token(&self, token: &[u8; 32]) -> Option<&SpiffeId> {
+    fn find_by_join_token(&self, token: &[u8; 32]) -> Option<&SpiffeId> {
         self.by_token.get(token)
     }
 
@@ -172,6 +173,48 @@ impl AttestedAgents {
         }
         Some(node)
     }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self::default();
+        for record in &snapshot.nodes {
+            let id = SpiffeId::parse(&record.agent_id);
+            let selectors = selectors_from_state("selectors", &record.selectors);
+            let (Ok(id), Ok(selectors)) = (id, selectors) else {
+                return Err(SnapshotError::InvalidRecord("attested node"));
+            };
+            decoded.put(
+                id,
+                AttestedAgent {
+                    record: record.clone(),
+                    selectors,
+                },
+            );
+        }
+        Ok(decoded)
+    }
+
+    /// Single-use attestation methods bind the agent to its first key. The attestation can be repeated only while the
+    /// agent still uses that key.
+    fn check_reattestation(&self, agent: &SpiffeId, key: &[u8; 32]) -> Decision<()> {
+        let Some(node) = self.get(agent) else {
+            return Ok(());
+        };
+        if node.record.can_reattest || node.record.key_spki_sha256 == key {
+            return Ok(());
+        }
+        Err(CommandRefusal::agent_attested_once(agent))
+    }
+
+    /// Returns the agent's record if it is attested and not banned.
+    pub(crate) fn active_agent(&self, agent: &SpiffeId) -> Decision<&AttestedNode> {
+        let Some(node) = self.get(agent) else {
+            return Err(CommandRefusal::agent_not_attested(agent));
+        };
+        if node.record.banned {
+            return Err(CommandRefusal::agent_banned(agent));
+        }
+        Ok(&node.record)
+    }
 }
 
 impl State {
@@ -202,7 +245,7 @@ impl State {
         }
         self.check_token_use(&agent, body, &key, now)?;
         if body.instance.is_empty() {
-            self.check_reattestation(&agent, &key)?;
+            self.nodes.check_reattestation(&agent, &key)?;
         } else {
             self.check_instance(&agent, body)?;
         }
@@ -233,7 +276,7 @@ impl State {
         })
     }
 
-    pub(crate) fn attest_node(
+    fn attest_node(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &AttestNode,
@@ -243,7 +286,7 @@ impl State {
             key,
             selectors,
         } = self.check_attestation(body, context.now)?;
-        let alias = self.consume_token(&agent, body, &key);
+        let alias = self.tokens.consume_token(&agent, body, &key);
         let old = self
             .nodes
             .get(&agent)
@@ -294,18 +337,6 @@ impl State {
         })
     }
 
-    /// Single-use attestation methods bind the agent to its first key. The attestation can be repeated only while the
-    /// agent still uses that key.
-    fn check_reattestation(&self, agent: &SpiffeId, key: &[u8; 32]) -> Decision<()> {
-        let Some(node) = self.nodes.get(agent) else {
-            return Ok(());
-        };
-        if node.record.can_reattest || node.record.key_spki_sha256 == key {
-            return Ok(());
-        }
-        Err(CommandRefusal::agent_attested_once(agent))
-    }
-
     /// Validates a resume without modifying the state. Returns the agent and the key of which it proved possession.
     pub(crate) fn check_resume(
         &self,
@@ -317,7 +348,7 @@ impl State {
         if !body.new_key_spki_sha256.is_empty() {
             parse_sha256("new_key_spki_sha256", &body.new_key_spki_sha256)?;
         }
-        let record = self.active_agent(&agent)?;
+        let record = self.nodes.active_agent(&agent)?;
         if proven != *record.key_spki_sha256 && proven != *record.pending_key_spki_sha256 {
             return Err(CommandRefusal::not_the_last_key(agent));
         }
@@ -328,7 +359,7 @@ impl State {
         Ok((agent, proven))
     }
 
-    pub(crate) fn record_resume(
+    fn record_resume(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordResume,
@@ -406,7 +437,7 @@ impl State {
         })
     }
 
-    pub(crate) fn evict_agent(
+    fn evict_agent(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &EvictAgent,
@@ -476,7 +507,7 @@ impl State {
 
     fn try_acknowledge(&mut self, item: &acknowledge_bundle::Acknowledgement) -> Decision<()> {
         let agent = self.parse_agent_id(&item.agent_id)?;
-        self.active_agent(&agent)?;
+        self.nodes.active_agent(&agent)?;
         if !item.presented_serial.is_empty() {
             if let Some(record) = self.nodes.get_mut(&agent)
                 && record.pending_serial == item.presented_serial
@@ -522,17 +553,6 @@ impl State {
             }
         }
         Ok(())
-    }
-
-    /// Returns the agent's record if it is attested and not banned.
-    pub(crate) fn active_agent(&self, agent: &SpiffeId) -> Decision<&AttestedNode> {
-        let Some(node) = self.nodes.get(agent) else {
-            return Err(CommandRefusal::agent_not_attested(agent));
-        };
-        if node.record.banned {
-            return Err(CommandRefusal::agent_banned(agent));
-        }
-        Ok(&node.record)
     }
 
     /// Parses the ID of an agent of this trust domain.
@@ -606,5 +626,40 @@ pub(crate) fn attestation_leaf(context: &ApplyContext<'_>, body: &AttestNode) ->
         }),
         request_sha256: context.request_sha256.to_vec(),
         ..Leaf::default()
+    }
+}
+
+/// Read access. Lists are sorted by key.
+impl State {
+    /// The record of this agent, banned or not.
+    #[must_use]
+    pub fn agent_record(&self, agent: &SpiffeId) -> Option<&AttestedNode> {
+        self.nodes.get(agent).map(|node| &node.record)
+    }
+
+    /// Returns true if the agent is attested and not banned.
+    #[must_use]
+    pub fn is_active_agent(&self, agent: &SpiffeId) -> bool {
+        self.nodes.get_active(agent).is_some()
+    }
+
+    /// The records of all agents.
+    pub fn agent_records(&self) -> impl ExactSizeIterator<Item = &AttestedNode> {
+        self.nodes.iter().map(|(_, node)| &node.record)
+    }
+
+    /// Returns the number of agents that keep a stream open to a server while running.
+    #[must_use]
+    pub fn streaming_agent_count(&self) -> usize {
+        let nodes = self.agent_records();
+        nodes.filter(|node| node.streams && !node.banned).count()
+    }
+
+    /// Iterates over the agent records with IDs greater than `after`, for pagination.
+    pub fn agent_records_after(
+        &self,
+        after: Option<&SpiffeId>,
+    ) -> impl Iterator<Item = &AttestedNode> {
+        self.nodes.iter_after(after)
     }
 }

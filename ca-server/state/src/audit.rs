@@ -15,7 +15,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal};
-use mintmark_proto::mintmark::state::v1::Checkpoint;
+use mintmark_proto::mintmark::state::v1::{Checkpoint, Snapshot, TreeRoot};
 pub use mintmark_records::erased;
 use mintmark_records::join_token::JOIN_TOKEN_PATH_PREFIX;
 pub(crate) use mintmark_records::leaf::commitment;
@@ -29,6 +29,7 @@ use crate::audit::changes::{attach_pending_change, pack_change};
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, refusal_code};
+use crate::core::snapshot::SnapshotError;
 
 /// Version of the leaf format.
 const LEAF_VERSION: u32 = 1;
@@ -52,10 +53,10 @@ pub(crate) const WITHHELD_TOKEN: &str = "(withheld)";
 /// The part of the Merkle log that is stored in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct AuditTree {
-    pub(crate) frontier: Frontier,
+    frontier: Frontier,
     /// Size and root after recent commands, oldest first.
-    pub(crate) recent_roots: VecDeque<(u64, Hash)>,
-    pub(crate) last_checkpoint: Option<Checkpoint>,
+    recent_roots: VecDeque<(u64, Hash)>,
+    last_checkpoint: Option<Checkpoint>,
 }
 
 impl AuditTree {
@@ -76,12 +77,56 @@ impl AuditTree {
     }
 
     /// Returns the root of the first `size` leaves, if it is still retained.
-    pub(crate) fn root_at_size(&self, size: u64) -> Option<Hash> {
+    fn root_at_size(&self, size: u64) -> Option<Hash> {
         let found = self
             .recent_roots
             .binary_search_by_key(&size, |(size, _)| *size)
             .ok()?;
         self.recent_roots.get(found).map(|(_, root)| *root)
+    }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self {
+            frontier: Frontier::decode(&snapshot.audit_frontier)
+                .map_err(|_| SnapshotError::InvalidRecord("audit frontier"))?,
+            last_checkpoint: snapshot.last_checkpoint.clone(),
+            ..Self::default()
+        };
+        for known in &snapshot.recent_roots {
+            let last = decoded.recent_roots.back().map(|(size, _)| *size);
+            let root = Hash::try_from(&*known.root);
+            match root {
+                Ok(root) if last.is_none_or(|last| last < known.size) => {
+                    decoded.recent_roots.push_back((known.size, root));
+                }
+                _ => return Err(SnapshotError::InvalidRecord("tree root")),
+            }
+        }
+        // Every command records the resulting tree root, so the last recorded root must match the current root.
+        let tree = (decoded.frontier.size(), decoded.frontier.root());
+        if decoded
+            .recent_roots
+            .back()
+            .is_some_and(|last| *last != tree)
+        {
+            return Err(SnapshotError::InvalidRecord("tree root"));
+        }
+
+        Ok(decoded)
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.audit_frontier = self.frontier.encode();
+        snapshot.last_checkpoint = self.last_checkpoint.clone();
+        let root = |(size, root): &(u64, Hash)| TreeRoot {
+            size: *size,
+            root: root.to_vec(),
+        };
+        snapshot.recent_roots = self.recent_roots.iter().map(root).collect();
+    }
+
+    pub(crate) fn forget_checkpoint(&mut self) {
+        self.last_checkpoint = None;
     }
 }
 
@@ -337,4 +382,25 @@ fn clip(text: &mut String, length_max: usize) {
 /// SHA-256 of a message's encoding.
 pub(crate) fn message_sha256(message: &impl prost::Message) -> Vec<u8> {
     Sha256::digest(message.encode_to_vec()).to_vec()
+}
+
+/// Read access. Lists are sorted by key.
+impl State {
+    /// Number of leaves of the audit log.
+    #[must_use]
+    pub fn audit_size(&self) -> u64 {
+        self.audit.frontier.size()
+    }
+
+    /// Root of the audit log.
+    #[must_use]
+    pub fn audit_root(&self) -> Hash {
+        self.audit.frontier.root()
+    }
+
+    /// The last checkpoint that was accepted.
+    #[must_use]
+    pub fn latest_checkpoint(&self) -> Option<&Checkpoint> {
+        self.audit.last_checkpoint.as_ref()
+    }
 }

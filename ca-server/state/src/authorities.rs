@@ -25,13 +25,12 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::jose::jwk::Jwk;
 use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::audit::v1::{AuthorityChange, Leaf};
-use mintmark_proto::mintmark::raft::v1::Intent;
 use mintmark_proto::mintmark::raft::v1::{
-    CommandResult, PrepareAuthority, ProveAuthority, PublishAuthority, Refusal, RetireAuthority,
-    RevokeAuthority, TaintAuthority,
+    CommandResult, Intent, PrepareAuthority, ProveAuthority, PublishAuthority, Refusal,
+    RetireAuthority, RevokeAuthority, TaintAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{
-    Authority, AuthorityKind, AuthorityRequest, AuthorityState, PqMode,
+    Authority, AuthorityKind, AuthorityRequest, AuthorityState, PqMode, Snapshot,
 };
 pub use mintmark_records::authority::authority_kind_name;
 use sha2::{Digest as _, Sha256};
@@ -61,9 +60,9 @@ const PROOF_MAX: usize = 16 * 1024;
 pub(crate) struct Authorities {
     by_id: BTreeMap<String, Authority>,
     /// Foreign authorities, which never sign here.
-    pub(crate) foreign_by_id: BTreeMap<String, Authority>,
+    foreign_by_id: BTreeMap<String, Authority>,
     /// The key that is awaiting a certificate from an offline CA.
-    pub(crate) request: Option<AuthorityRequest>,
+    request: Option<AuthorityRequest>,
 }
 
 impl Authorities {
@@ -87,7 +86,7 @@ impl Authorities {
         self.by_id.insert(authority.id.clone(), authority);
     }
 
-    pub(crate) fn of_kind(&self, kind: AuthorityKind) -> impl Iterator<Item = &Authority> {
+    fn of_kind(&self, kind: AuthorityKind) -> impl Iterator<Item = &Authority> {
         self.iter()
             .filter(move |authority| authority.kind() == kind)
     }
@@ -124,7 +123,7 @@ impl Authorities {
     }
 
     /// Records the sequence number of the first bundle that contained each authority.
-    pub(crate) fn record_bundle_sequence(&mut self, sequence: u64) {
+    fn record_bundle_sequence(&mut self, sequence: u64) {
         for authority in self.by_id.values_mut() {
             if is_in_bundle(authority) && authority.published_sequence == 0 {
                 authority.published_sequence = sequence;
@@ -137,6 +136,31 @@ impl Authorities {
         self.by_id.retain(|_, authority| {
             is_pending_or_in_bundle(authority) || authority.not_after_ms >= now.unix_millis()
         });
+    }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Self {
+        let mut decoded = Self {
+            request: snapshot.authority_request.clone(),
+            ..Self::default()
+        };
+        for authority in &snapshot.authorities {
+            decoded.put(authority.clone());
+        }
+        for authority in &snapshot.foreign_authorities {
+            decoded.put_foreign(authority.clone());
+        }
+        decoded
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.authorities = self.iter().cloned().collect();
+        snapshot.foreign_authorities = self.foreign().cloned().collect();
+        snapshot.authority_request = self.request.clone();
+    }
+
+    fn require_authority(&self, id: &str) -> Decision<Authority> {
+        let found = self.get(id).cloned();
+        found.ok_or_else(CommandRefusal::no_authority)
     }
 }
 
@@ -172,14 +196,14 @@ pub(crate) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
 }
 
 impl State {
-    pub(crate) fn prepare_authority(
+    fn prepare_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PrepareAuthority,
     ) -> Decision<CommandResult> {
         let asked = body.authority.clone().unwrap_or_default();
         self.check_prepared(context.now, &asked, body)?;
-        let replaced_before_ms = self.replacement.as_ref().map_or(0, |one| one.started_at_ms);
+        let replaced_before_ms = self.replacement().map_or(0, |one| one.started_at_ms);
         let mut authority = Authority {
             state: AuthorityState::Prepared.into(),
             // Even if command time has not advanced, the authority must not appear to predate an earlier server
@@ -187,7 +211,7 @@ impl State {
             prepared_at_ms: context
                 .now
                 .unix_millis()
-                .max(self.servers.last_departure_ms)
+                .max(self.servers.last_departure_ms())
                 .max(replaced_before_ms),
             cold_start: body.cold_start,
             tainted: false,
@@ -263,7 +287,7 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn prove_authority(
+    fn prove_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ProveAuthority,
@@ -276,7 +300,7 @@ impl State {
         if self.server(body.node_id).is_none() {
             return Err(CommandRefusal::no_server(body.node_id));
         }
-        let mut authority = self.require_authority(&body.authority_id)?;
+        let mut authority = self.authorities.require_authority(&body.authority_id)?;
         if !matches!(
             authority.state(),
             // Includes the active authority, because a server that joined later still has to prove that it can sign.
@@ -302,12 +326,12 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn publish_authority(
+    fn publish_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PublishAuthority,
     ) -> Decision<CommandResult> {
-        let mut authority = self.require_authority(&body.authority_id)?;
+        let mut authority = self.authorities.require_authority(&body.authority_id)?;
         if authority.state() != AuthorityState::Prepared || authority.tainted {
             return Err(wrong_state(&authority, "published"));
         }
@@ -324,12 +348,12 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn retire_authority(
+    fn retire_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RetireAuthority,
     ) -> Decision<CommandResult> {
-        let mut authority = self.require_authority(&body.authority_id)?;
+        let mut authority = self.authorities.require_authority(&body.authority_id)?;
         let before = authority_state_name(&authority);
         match authority.state() {
             // An authority that has never signed can be abandoned at any time.
@@ -347,12 +371,12 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn taint_authority(
+    fn taint_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &TaintAuthority,
     ) -> Decision<CommandResult> {
-        let mut authority = self.require_authority(&body.authority_id)?;
+        let mut authority = self.authorities.require_authority(&body.authority_id)?;
         if authority.tainted || !is_pending_or_in_bundle(&authority) {
             return Err(CommandRefusal {
                 code: Refusal::AuthorityState,
@@ -385,7 +409,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn revoke_authority(
+    fn revoke_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RevokeAuthority,
@@ -393,7 +417,7 @@ impl State {
         if let Some(revoked) = self.revoke_foreign_authority(context, &body.authority_id) {
             return Ok(revoked);
         }
-        let mut authority = self.require_authority(&body.authority_id)?;
+        let mut authority = self.authorities.require_authority(&body.authority_id)?;
         check_revocable(&authority)?;
         let before = authority_state_name(&authority);
         authority.state = AuthorityState::Revoked.into();
@@ -418,7 +442,7 @@ impl State {
     }
 
     /// Completes a state transition: updates the bundle, appends the audit leaf and emits the event.
-    pub(crate) fn record_authority_transition(
+    fn record_authority_transition(
         &mut self,
         context: &mut ApplyContext<'_>,
         id: &str,
@@ -433,7 +457,7 @@ impl State {
         context.emit(Event::AuthorityChanged { id: id.to_owned() });
     }
 
-    pub(crate) fn authority_leaf(
+    fn authority_leaf(
         &self,
         context: &ApplyContext<'_>,
         id: &str,
@@ -460,11 +484,6 @@ impl State {
             request_sha256: context.request_sha256.to_vec(),
             ..Leaf::default()
         }
-    }
-
-    pub(crate) fn require_authority(&self, id: &str) -> Decision<Authority> {
-        let found = self.authorities.get(id).cloned();
-        found.ok_or_else(CommandRefusal::no_authority)
     }
 }
 
@@ -549,4 +568,41 @@ pub(crate) fn authority_state_name(authority: &Authority) -> &'static str {
 /// Converts to `i128`, so that sums with unvalidated timestamps cannot overflow.
 pub(crate) fn millis(duration: Duration) -> i128 {
     i128::try_from(duration.as_millis()).unwrap_or(i128::MAX / 4)
+}
+
+/// Read access. Lists are sorted by key.
+impl State {
+    /// The authority with this id.
+    #[must_use]
+    pub fn authority(&self, id: &str) -> Option<&Authority> {
+        self.authorities.get(id)
+    }
+
+    /// Authorities of one kind.
+    pub fn authorities(&self, kind: AuthorityKind) -> impl Iterator<Item = &Authority> {
+        self.all_authorities()
+            .filter(move |authority| authority.kind() == kind)
+    }
+
+    /// Iterates over the authorities of all kinds, oldest first. IDs are derived from random keys, so ordering by ID
+    /// would change the order of work on every run.
+    pub fn all_authorities(&self) -> impl Iterator<Item = &Authority> {
+        let mut all: Vec<_> = self.authorities.iter().collect();
+        all.sort_by_key(|one| (one.prepared_at_ms, one.kind, &one.id));
+        all.into_iter()
+    }
+
+    /// Returns the active authority of this kind. It may be tainted or expired, so check `State::may_sign` before using
+    /// it.
+    #[must_use]
+    pub fn active_authority(&self, kind: AuthorityKind) -> Option<&Authority> {
+        self.authorities.active(kind)
+    }
+
+    /// Whether this authority is active, untainted and unexpired.
+    #[must_use]
+    pub fn is_signing_authority(&self, authority_id: &str, now: Timestamp) -> bool {
+        let authority = self.authorities.get(authority_id);
+        authority.is_some_and(|authority| self.authorities.may_sign(authority, now))
+    }
 }

@@ -23,7 +23,7 @@ use mintmark_proto::mintmark::audit::v1::{EntryChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
     CommandResult, CreateEntries, DeleteEntries, ItemResult, UpdateEntries, update_entries,
 };
-use mintmark_proto::mintmark::state::v1::Entry;
+use mintmark_proto::mintmark::state::v1::{Entry, Snapshot};
 
 use crate::State;
 use crate::audit::changes::objects::entry_diff;
@@ -33,6 +33,7 @@ use crate::core::event::Event;
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 
 /// Maximum number of entries per command. Larger requests are split into several commands.
 pub const ENTRY_BATCH_MAX: usize = 1_000;
@@ -60,9 +61,9 @@ pub struct RegistrationEntries {
     marked_by_spiffe_id: SortedMultimap<SpiffeId, EntryId>,
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Entries from custom resources, by Kubernetes cluster.
-    pub(crate) by_cluster: SortedMultimap<String, EntryId>,
+    by_cluster: SortedMultimap<String, EntryId>,
     /// The highest revision of any deleted entry.
-    pub(crate) deleted_revision_max: u64,
+    deleted_revision_max: u64,
 }
 
 /// Entries whose SPIFFE ID is the parent of other entries, indexed by their own parent ID.
@@ -108,7 +109,7 @@ impl RegistrationEntries {
         self.by_id.get(id).map(Arc::as_ref)
     }
 
-    pub(crate) fn get_arc(&self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
+    fn get_arc(&self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
         self.by_id.get(id).map(Arc::clone)
     }
 
@@ -151,10 +152,7 @@ impl RegistrationEntries {
     }
 
     /// Returns the children of `parent` that have, or previously had, children of their own.
-    pub(crate) fn links_under(
-        &self,
-        parent: &SpiffeId,
-    ) -> impl Iterator<Item = &RegistrationEntry> {
+    fn links_under(&self, parent: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
         self.links.0.get(parent).filter_map(|id| self.get(id))
     }
 
@@ -210,7 +208,7 @@ impl RegistrationEntries {
     }
 
     /// Iterates over the entries that follow the given entry, ordered by SPIFFE ID and then by entry ID.
-    pub(crate) fn iter_by_spiffe_id(
+    fn iter_by_spiffe_id(
         &self,
         after: Option<&(SpiffeId, EntryId)>,
     ) -> impl Iterator<Item = &RegistrationEntry> {
@@ -281,7 +279,7 @@ impl RegistrationEntries {
     }
 
     /// The entry with the same parent, SPIFFE ID and selectors.
-    pub(crate) fn find_duplicate(&self, entry: &RegistrationEntry) -> Option<&RegistrationEntry> {
+    fn find_duplicate(&self, entry: &RegistrationEntry) -> Option<&RegistrationEntry> {
         let same = |other: &&RegistrationEntry| {
             other.parent_id == entry.parent_id
                 && other.spiffe_id == entry.spiffe_id
@@ -305,14 +303,14 @@ impl RegistrationEntries {
     }
 
     /// Entries that expire, earliest expiry first.
-    pub(crate) fn iter_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
+    fn iter_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
         self.by_expiry
             .iter_from(None)
             .filter_map(|(_, id)| self.get(id))
     }
 
     /// Inserts an entry, and returns the previous entry with the same ID, if any.
-    pub(crate) fn put(&mut self, mut entry: RegistrationEntry) -> Option<Arc<RegistrationEntry>> {
+    fn put(&mut self, mut entry: RegistrationEntry) -> Option<Arc<RegistrationEntry>> {
         if self.child_count(&entry.parent_id) == 0 {
             for EntryOrderedById(link) in self.by_spiffe_id.get(&entry.parent_id) {
                 self.links.0.insert(&link.parent_id, &link.id);
@@ -400,6 +398,30 @@ impl RegistrationEntries {
         }
         Some(old)
     }
+
+    /// Consumes the messages, so that the memory of each message can be reused for the next entry.
+    pub(crate) fn decode(snapshot: &mut Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self {
+            deleted_revision_max: snapshot.entry_counter,
+            ..Self::default()
+        };
+        for wire in std::mem::take(&mut snapshot.entries) {
+            let entry = RegistrationEntry::try_from(&wire);
+            decoded.put(entry.map_err(|_| SnapshotError::InvalidRecord("entry"))?);
+        }
+
+        Ok(decoded)
+    }
+
+    /// Omits the entries themselves, which are encoded one at a time.
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.entry_counter = self.deleted_revision_max;
+    }
+
+    /// Returns the number of entries that a Kubernetes cluster's custom resources manage.
+    pub(crate) fn count_of_cluster(&self, name: &str) -> usize {
+        self.by_cluster.count(&name.to_owned())
+    }
 }
 
 /// Returns the selector under which a node alias is indexed, or `None` if the entry is not a node alias.
@@ -418,7 +440,7 @@ impl State {
         &self.entries
     }
 
-    pub(crate) fn create_entries(
+    fn create_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &CreateEntries,
@@ -528,7 +550,7 @@ impl State {
         }
     }
 
-    pub(crate) fn update_entries(
+    fn update_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &UpdateEntries,
@@ -558,7 +580,7 @@ impl State {
             Ok(entry) => {
                 let old = self.entries.get(&entry.id);
                 if old.is_some_and(|old| is_moved(old, &entry)) {
-                    self.unbind_delegations(&entry.id);
+                    self.delegations.unbind_delegations(&entry.id);
                 }
                 self.store_entry(context, "entry.update", entry)
             }
@@ -610,7 +632,7 @@ impl State {
         Ok(entry)
     }
 
-    pub(crate) fn delete_entries(
+    fn delete_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &DeleteEntries,
@@ -667,7 +689,7 @@ impl State {
             .filter(|id| self.entries.get(id).is_some());
         if let Some(id) = &known {
             self.revoke_secret_access(context, id);
-            self.unbind_delegations(id);
+            self.delegations.unbind_delegations(id);
         }
         let Some(old) = known.and_then(|id| self.entries.remove(&id)) else {
             return self.refuse_deletion(context, id, CommandRefusal::no_such_entry());
@@ -745,5 +767,76 @@ fn entry_leaf(context: &ApplyContext<'_>, action: &str, entry: &Entry) -> Leaf {
         }),
         request_sha256: context.request_sha256.to_vec(),
         ..Leaf::default()
+    }
+}
+
+/// Read access. Lists are sorted by key.
+impl State {
+    /// The entry with this id.
+    #[must_use]
+    pub fn entry(&self, id: &EntryId) -> Option<&RegistrationEntry> {
+        self.entries.get(id)
+    }
+
+    /// Like `entry`, but returns a shared reference that can be used after the state lock is released.
+    #[must_use]
+    pub fn entry_arc(&self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
+        self.entries.get_arc(id)
+    }
+
+    /// All entries.
+    pub fn entries(&self) -> impl ExactSizeIterator<Item = &RegistrationEntry> {
+        self.entries.iter()
+    }
+
+    /// Iterates over the entries with IDs greater than `after`, for pagination.
+    pub fn entries_after(
+        &self,
+        after: Option<&EntryId>,
+    ) -> impl Iterator<Item = &RegistrationEntry> {
+        self.entries.iter_after(after)
+    }
+
+    /// Entries that expire, earliest expiry first.
+    pub fn entries_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
+        self.entries.iter_by_expiry()
+    }
+
+    /// Entries marked `admin` that have not expired at `now`.
+    pub fn entries_marked_admin(&self, now: Timestamp) -> impl Iterator<Item = &RegistrationEntry> {
+        let marked = self.entries.admin_or_downstream();
+        marked.filter(move |entry| entry.admin && entry.is_live(now))
+    }
+
+    /// Returns the number of entries.
+    #[must_use]
+    pub fn entry_count(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Entries directly under this parent.
+    pub fn entries_by_parent(&self, parent: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
+        self.entries.with_parent(parent)
+    }
+
+    /// Returns the entries with this SPIFFE ID.
+    pub fn entries_by_spiffe_id(&self, id: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
+        self.entries.with_spiffe_id(id)
+    }
+
+    /// Iterates over the entries after the given entry, ordered by SPIFFE ID and then by entry ID.
+    pub fn entries_after_spiffe_id(
+        &self,
+        after: Option<&(SpiffeId, EntryId)>,
+    ) -> impl Iterator<Item = &RegistrationEntry> {
+        self.entries.iter_by_spiffe_id(after)
+    }
+
+    /// Returns the entries that have this selector, possibly among others.
+    pub fn entries_by_selector(
+        &self,
+        selector: &Selector,
+    ) -> impl Iterator<Item = &RegistrationEntry> {
+        self.entries.with_selector(selector)
     }
 }

@@ -21,9 +21,7 @@ use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::mintmark::raft::v1::{
     CommandResult, PutFederation, RecordBundleFetch, Refusal, RemoveFederation,
 };
-use mintmark_proto::mintmark::state::v1::{
-    BundlePollers, EndedFederation, FederatedDomain, Snapshot,
-};
+use mintmark_proto::mintmark::state::v1::{EndedFederation, FederatedDomain, Snapshot};
 use mintmark_records::federation::PROBLEM_MAX;
 pub use mintmark_records::federation::limit_skipped_keys;
 use sha2::{Digest as _, Sha256};
@@ -160,7 +158,6 @@ pub(crate) struct FederatedDomains {
     by_name: BTreeMap<TrustDomain, FederatedTrustDomain>,
     /// When an operator ended each former federation.
     ended: BTreeMap<TrustDomain, Timestamp>,
-    pub(crate) pollers: BundlePollers,
 }
 
 impl FederatedDomains {
@@ -174,11 +171,6 @@ impl FederatedDomains {
             at_ms: at.unix_millis(),
         });
         ended.collect()
-    }
-
-    /// Returns `None` while nothing is recorded, which keeps the snapshots of older formats unchanged.
-    pub(crate) fn pollers_record(&self) -> Option<BundlePollers> {
-        (self.pollers != BundlePollers::default()).then(|| self.pollers.clone())
     }
 
     /// Restores the federations from a snapshot, or returns `None` if they are invalid.
@@ -195,7 +187,6 @@ impl FederatedDomains {
         Some(Self {
             by_name: domains.collect::<Option<_>>()?,
             ended: ended.collect::<Option<_>>()?,
-            pollers: snapshot.bundle_pollers.clone().unwrap_or_default(),
         })
     }
 
@@ -282,7 +273,7 @@ fn parse_bundle(domain: &TrustDomain, document: &[u8]) -> Decision<Option<Federa
 }
 
 impl State {
-    pub(crate) fn put_federation(
+    fn put_federation(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PutFederation,
@@ -372,7 +363,7 @@ impl State {
         }
     }
 
-    pub(crate) fn remove_federation(
+    fn remove_federation(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RemoveFederation,
@@ -401,7 +392,7 @@ impl State {
     }
 
     /// Appends a leaf only if the bundle has changed.
-    pub(crate) fn record_bundle_fetch(
+    fn record_bundle_fetch(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordBundleFetch,

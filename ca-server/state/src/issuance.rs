@@ -21,7 +21,7 @@ use mintmark_proto::mintmark::raft::v1::intent::{
     AgentSubject, EntrySubject, Kind, ServerSubject, Subject,
 };
 use mintmark_proto::mintmark::raft::v1::{CommandResult, Intent, IssueBatch, ItemResult, Refusal};
-use mintmark_proto::mintmark::state::v1::AuthorityKind;
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, Snapshot};
 
 pub use self::commands::intent_format;
 use crate::State;
@@ -29,6 +29,7 @@ use crate::authorities::millis;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
 use crate::core::format::{FORMAT_PARENT_EXPIRY, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 use crate::exchange::delegations::DELEGATED_TOKEN_TTL_MAX;
 
 /// Maximum number of intents per command. Batches are closed at 256 intents, but a single agent request may contain
@@ -73,6 +74,16 @@ impl UnexpiredSerials {
             self.by_serial.remove(&serial);
         }
     }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self::default();
+        for live in &snapshot.live_serials {
+            let serial = <[u8; SERIAL_LENGTH]>::try_from(&*live.serial);
+            let serial = serial.map_err(|_| SnapshotError::InvalidRecord("serial number"))?;
+            decoded.insert(serial, live.not_after_ms);
+        }
+        Ok(decoded)
+    }
 }
 
 /// The effect of an accepted intent on its agent.
@@ -94,7 +105,7 @@ struct CheckedSubject {
 }
 
 impl State {
-    pub(crate) fn issue_batch(
+    fn issue_batch(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &IssueBatch,
@@ -106,7 +117,7 @@ impl State {
             let detail = format!("more than {INTENT_BATCH_MAX} intents in one batch");
             return Err(CommandRefusal::new(Refusal::Limit, detail));
         }
-        self.check_issuance_not_held()?;
+        self.epochs.check_issuance_not_held()?;
         let items = body
             .intents
             .iter()
@@ -209,7 +220,7 @@ impl State {
         spiffe_id: &SpiffeId,
     ) -> Decision<CheckedSubject> {
         let agent = self.parse_agent_id(&intent.requesting_agent)?;
-        self.active_agent(&agent)?;
+        self.nodes.active_agent(&agent)?;
         let id =
             EntryId::parse(&*subject.id).map_err(|e| CommandRefusal::invalid(e.to_string()))?;
         let Some(entry) = self.entries.get(&id).filter(|entry| entry.is_live(now)) else {
@@ -256,7 +267,7 @@ impl State {
     ) -> Decision<CheckedSubject> {
         x509_only(intent)?;
         let agent = self.parse_agent_id(&subject.agent_id)?;
-        let record = self.active_agent(&agent)?;
+        let record = self.nodes.active_agent(&agent)?;
         check_same_id(spiffe_id, &agent)?;
         self.check_cluster_not_deleted(&agent)?;
         match record.svid_not_after_ms {
@@ -590,4 +601,13 @@ fn check_clock(now: Timestamp, intent: &Intent, ttl_max: std::time::Duration) ->
         return Err(CommandRefusal::invalid(detail));
     }
     Ok(())
+}
+
+/// Read access. Lists are sorted by key.
+impl State {
+    /// Returns the number of serial numbers in use.
+    #[must_use]
+    pub fn unexpired_serial_count(&self) -> usize {
+        self.serials.len()
+    }
 }

@@ -18,28 +18,47 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::state::v1::Snapshot;
 
 use crate::State;
 use crate::core::format::FORMAT_KUBERNETES_CLUSTERS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 use crate::governance::privilege::sources::message;
 use crate::governance::rights::ENTRIES_MAX_FOR_SCOPED_ROLES;
 use crate::kubernetes::connected_cluster::{
     ConnectedCluster, cluster_of_agent, cluster_of_entry, federation_manager,
 };
 
-pub(crate) type ConnectedClusters = BTreeMap<String, ConnectedCluster>;
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct ConnectedClusters(BTreeMap<String, ConnectedCluster>);
+
+impl ConnectedClusters {
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self::default();
+        for stored in &snapshot.kubernetes_clusters {
+            let cluster = ConnectedCluster::decode(stored);
+            let cluster = cluster.ok_or(SnapshotError::InvalidRecord("Kubernetes cluster"))?;
+            decoded.0.insert(cluster.name().to_owned(), cluster);
+        }
+        Ok(decoded)
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.kubernetes_clusters = self.0.values().map(ConnectedCluster::encode).collect();
+    }
+}
 
 impl State {
     /// Returns the record of a Kubernetes cluster, even if the cluster has been deleted.
     #[must_use]
     pub fn connected_cluster(&self, name: &str) -> Option<&ConnectedCluster> {
-        self.kubernetes.get(name)
+        self.kubernetes.0.get(name)
     }
 
     /// Iterates over the records of all Kubernetes clusters in name order, including deleted clusters.
     pub fn connected_clusters(&self) -> impl Iterator<Item = &ConnectedCluster> + Clone {
-        self.kubernetes.values()
+        self.kubernetes.0.values()
     }
 
     /// Returns the actor that a server uses when relaying a cluster's custom resources.
@@ -98,7 +117,7 @@ impl State {
         if existing.is_some() {
             return Ok(());
         }
-        let own = self.entries.by_cluster.count(&cluster.spec().name);
+        let own = self.entries.count_of_cluster(cluster.name());
         let free = ENTRIES_MAX_FOR_SCOPED_ROLES.saturating_sub(self.entries.len());
         cluster.check_has_room(own, free)
     }

@@ -8,6 +8,9 @@
 //!
 //! `core` contains the code shared by all commands, and each of the other modules implements one feature. Commands are
 //! ordered and stored by `mintmark-consensus`.
+//!
+//! Each feature keeps its data in a struct with private fields, and other features must use that struct's methods.
+//! Rules that involve several features, or that append audit events, are methods of [`State`].
 
 mod agents;
 mod audit;
@@ -26,19 +29,11 @@ mod secrets;
 pub mod testing;
 
 use std::cell::OnceCell;
-use std::sync::Arc;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::selector::Selector;
-use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, Command, CommandResult, Refusal};
-use mintmark_proto::mintmark::state::v1::{
-    AttestedNode, Authority, AuthorityKind, Checkpoint, JoinToken, Replacement,
-};
-use mintmark_tlog::Hash;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
@@ -154,7 +149,7 @@ pub struct State {
     authorities: authorities::Authorities,
     servers: cluster::servers::Servers,
     vault: cluster::vault::SealedVault,
-    replacement: Option<Replacement>,
+    replacement: authorities::replacement::LatestReplacement,
     audit: audit::AuditTree,
     idempotency: core::idempotency::RememberedResults,
     epochs: cluster::epoch::EpochHistory,
@@ -173,6 +168,7 @@ pub struct State {
     secrets: secrets::WorkloadSecrets,
     svid_prefixes: governance::privilege::SvidPrefixes,
     federation: federation::FederatedDomains,
+    pollers: authorities::bundle_pollers::RecentPollers,
     kubernetes: kubernetes::ConnectedClusters,
     /// Recent events. They are local to this process and not part of the replicated state. A server that starts from a
     /// snapshot has no events, so its agents receive a full resync.
@@ -215,6 +211,7 @@ impl PartialEq for State {
             && self.secrets == other.secrets
             && self.svid_prefixes == other.svid_prefixes
             && self.federation == other.federation
+            && self.pollers == other.pollers
             && self.kubernetes == other.kubernetes
     }
 }
@@ -252,7 +249,7 @@ impl State {
             leaves: Vec::new(),
             events: Vec::new(),
         };
-        let first_leaf_index = self.audit.frontier.size();
+        let first_leaf_index = self.audit_size();
         let mut result = self.decide(&mut context, command);
         result.first_leaf_index = first_leaf_index;
         result.epoch = self.epoch();
@@ -342,7 +339,8 @@ impl State {
         });
         self.void_requests_reached_anew(context);
         if let Some(approval) = context.approval {
-            self.record_approval_used(approval, &result, context.now);
+            self.approvals
+                .record_approval_used(approval, &result, context.now);
         }
         if let Some((key, request)) = key
             && is_final(&result, self.format_version())
@@ -425,7 +423,7 @@ fn body_sha256(body: &Body) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-/// Read accessors. Lists are sorted by key.
+/// Read access to the history.
 impl State {
     /// Returns this state's position in the history.
     #[must_use]
@@ -472,174 +470,5 @@ impl State {
         after: StatePosition,
     ) -> Result<impl ExactSizeIterator<Item = &Event>, EventsDropped> {
         Ok(self.events.since(after)?.map(|(_, event)| event))
-    }
-
-    /// The entry with this id.
-    #[must_use]
-    pub fn entry(&self, id: &EntryId) -> Option<&RegistrationEntry> {
-        self.entries.get(id)
-    }
-
-    /// Like `entry`, but returns a shared reference that can be used after the state lock is released.
-    #[must_use]
-    pub fn entry_arc(&self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
-        self.entries.get_arc(id)
-    }
-
-    /// All entries.
-    pub fn entries(&self) -> impl ExactSizeIterator<Item = &RegistrationEntry> {
-        self.entries.iter()
-    }
-
-    /// Iterates over the entries with IDs greater than `after`, for pagination.
-    pub fn entries_after(
-        &self,
-        after: Option<&EntryId>,
-    ) -> impl Iterator<Item = &RegistrationEntry> {
-        self.entries.iter_after(after)
-    }
-
-    /// Entries that expire, earliest expiry first.
-    pub fn entries_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
-        self.entries.iter_by_expiry()
-    }
-
-    /// Entries marked `admin` that have not expired at `now`.
-    pub fn entries_marked_admin(&self, now: Timestamp) -> impl Iterator<Item = &RegistrationEntry> {
-        let marked = self.entries.admin_or_downstream();
-        marked.filter(move |entry| entry.admin && entry.is_live(now))
-    }
-
-    /// Returns the number of entries.
-    #[must_use]
-    pub fn entry_count(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Entries directly under this parent.
-    pub fn entries_by_parent(&self, parent: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
-        self.entries.with_parent(parent)
-    }
-
-    /// Returns the entries with this SPIFFE ID.
-    pub fn entries_by_spiffe_id(&self, id: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
-        self.entries.with_spiffe_id(id)
-    }
-
-    /// Iterates over the entries after the given entry, ordered by SPIFFE ID and then by entry ID.
-    pub fn entries_after_spiffe_id(
-        &self,
-        after: Option<&(SpiffeId, EntryId)>,
-    ) -> impl Iterator<Item = &RegistrationEntry> {
-        self.entries.iter_by_spiffe_id(after)
-    }
-
-    /// Returns the entries that have this selector, possibly among others.
-    pub fn entries_by_selector(
-        &self,
-        selector: &Selector,
-    ) -> impl Iterator<Item = &RegistrationEntry> {
-        self.entries.with_selector(selector)
-    }
-
-    /// The record of this agent, banned or not.
-    #[must_use]
-    pub fn agent_record(&self, agent: &SpiffeId) -> Option<&AttestedNode> {
-        self.nodes.get(agent).map(|node| &node.record)
-    }
-
-    /// Returns true if the agent is attested and not banned.
-    #[must_use]
-    pub fn is_active_agent(&self, agent: &SpiffeId) -> bool {
-        self.nodes.get_active(agent).is_some()
-    }
-
-    /// The records of all agents.
-    pub fn agent_records(&self) -> impl ExactSizeIterator<Item = &AttestedNode> {
-        self.nodes.iter().map(|(_, node)| &node.record)
-    }
-
-    /// Returns the number of agents that keep a stream open to a server while running.
-    #[must_use]
-    pub fn streaming_agent_count(&self) -> usize {
-        let nodes = self.agent_records();
-        nodes.filter(|node| node.streams && !node.banned).count()
-    }
-
-    /// Iterates over the agent records with IDs greater than `after`, for pagination.
-    pub fn agent_records_after(
-        &self,
-        after: Option<&SpiffeId>,
-    ) -> impl Iterator<Item = &AttestedNode> {
-        self.nodes.iter_after(after)
-    }
-
-    /// Iterates over the unused join tokens, earliest expiry first.
-    pub fn unused_join_tokens_by_expiry(&self) -> impl Iterator<Item = &JoinToken> {
-        self.tokens.unused_by_expiry()
-    }
-
-    /// The join token with this SHA-256.
-    #[must_use]
-    pub fn join_token_by_hash(&self, sha256: &[u8; 32]) -> Option<&JoinToken> {
-        self.tokens.get(sha256)
-    }
-
-    /// The authority with this id.
-    #[must_use]
-    pub fn authority(&self, id: &str) -> Option<&Authority> {
-        self.authorities.get(id)
-    }
-
-    /// Authorities of one kind.
-    pub fn authorities(&self, kind: AuthorityKind) -> impl Iterator<Item = &Authority> {
-        self.all_authorities()
-            .filter(move |authority| authority.kind() == kind)
-    }
-
-    /// Iterates over the authorities of all kinds, oldest first. IDs are derived from random keys, so ordering by ID
-    /// would change the order of work on every run.
-    pub fn all_authorities(&self) -> impl Iterator<Item = &Authority> {
-        let mut all: Vec<_> = self.authorities.iter().collect();
-        all.sort_by_key(|one| (one.prepared_at_ms, one.kind, &one.id));
-        all.into_iter()
-    }
-
-    /// Returns the active authority of this kind. It may be tainted or expired, so check `State::may_sign` before using
-    /// it.
-    #[must_use]
-    pub fn active_authority(&self, kind: AuthorityKind) -> Option<&Authority> {
-        self.authorities.active(kind)
-    }
-
-    /// Whether this authority is active, untainted and unexpired.
-    #[must_use]
-    pub fn is_signing_authority(&self, authority_id: &str, now: Timestamp) -> bool {
-        let authority = self.authorities.get(authority_id);
-        authority.is_some_and(|authority| self.authorities.may_sign(authority, now))
-    }
-
-    /// Number of leaves of the audit log.
-    #[must_use]
-    pub fn audit_size(&self) -> u64 {
-        self.audit.frontier.size()
-    }
-
-    /// Root of the audit log.
-    #[must_use]
-    pub fn audit_root(&self) -> Hash {
-        self.audit.frontier.root()
-    }
-
-    /// The last checkpoint that was accepted.
-    #[must_use]
-    pub fn latest_checkpoint(&self) -> Option<&Checkpoint> {
-        self.audit.last_checkpoint.as_ref()
-    }
-
-    /// Returns the number of serial numbers in use.
-    #[must_use]
-    pub fn unexpired_serial_count(&self) -> usize {
-        self.serials.len()
     }
 }

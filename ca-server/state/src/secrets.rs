@@ -82,6 +82,21 @@ impl WorkloadSecrets {
         }
         Some(secrets)
     }
+
+    /// Rejects changes to an entry that has access to a secret outside the scope of these roles. Otherwise, the actor
+    /// could change the selectors to match their own process.
+    pub(crate) fn check_no_out_of_scope_secret(
+        &self,
+        roles: &ScopedRoles,
+        id: &EntryId,
+    ) -> Decision<()> {
+        let reach = roles.scopes_for(Permission::Register);
+        let mut secrets = self.of_entry(id);
+        match secrets.find(|secret| !reach.contains_scope(&secret.scope)) {
+            Some(secret) => Err(CommandRefusal::entry_with_foreign_secret(id, &secret.name)),
+            None => Ok(()),
+        }
+    }
 }
 
 pub(crate) fn secret_leaf_subject(name: &str) -> String {
@@ -102,7 +117,7 @@ pub(crate) fn secret_access_action(allow: bool) -> &'static str {
 }
 
 impl State {
-    pub(crate) fn create_secret(
+    fn create_secret(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &CreateSecret,
@@ -157,7 +172,7 @@ impl State {
         }
     }
 
-    pub(crate) fn update_secret(
+    fn update_secret(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &UpdateSecret,
@@ -194,7 +209,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn delete_secret(
+    fn delete_secret(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &DeleteSecret,
@@ -215,7 +230,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn change_secret_access(
+    fn change_secret_access(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ChangeSecretAccess,
@@ -299,7 +314,7 @@ impl State {
         self.append_leaf(context, leaf);
     }
 
-    pub(crate) fn release_secret(
+    fn release_secret(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ReleaseSecret,
@@ -334,9 +349,9 @@ impl State {
         let entry = match actor.kind() {
             ActorKind::Local if body.entry_id.is_empty() => None,
             ActorKind::Agent => {
-                self.check_issuance_not_held()?;
+                self.epochs.check_issuance_not_held()?;
                 let agent = self.parse_agent_id(&actor.spiffe_id)?;
-                self.active_agent(&agent)?;
+                self.nodes.active_agent(&agent)?;
                 let id = EntryId::parse(&*body.entry_id);
                 let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
                 let entry = self.entry_with_secret(secret, &agent, &id, now);
@@ -392,21 +407,6 @@ impl State {
             return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         self.check_vault_record(value)
-    }
-
-    /// Rejects changes to an entry that has access to a secret outside the scope of these roles. Otherwise, the actor
-    /// could change the selectors to match their own process.
-    pub(crate) fn check_no_out_of_scope_secret(
-        &self,
-        roles: &ScopedRoles,
-        id: &EntryId,
-    ) -> Decision<()> {
-        let reach = roles.scopes_for(Permission::Register);
-        let mut secrets = self.secrets.of_entry(id);
-        match secrets.find(|secret| !reach.contains_scope(&secret.scope)) {
-            Some(secret) => Err(CommandRefusal::entry_with_foreign_secret(id, &secret.name)),
-            None => Ok(()),
-        }
     }
 }
 

@@ -23,12 +23,11 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::intent::{
     AdminMint, AgentSubject, EntrySubject, Kind as IntentKind, ServerSubject, Subject,
 };
-use mintmark_proto::mintmark::raft::v1::{ActivateAuthority, ProveAuthority};
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, ApproveAction, AttestNode, Command, CommandResult, CreateEntries, EnableGovernance,
-    EndGrant, InitializeCluster, Intent, IssueBatch, ItemResult, PrepareAuthority,
-    PublishAuthority, PutGrant, PutOperator, RaiseFormat, Refusal, SetOperatorState,
-    activate_authority,
+    ActivateAuthority, Actor, ApproveAction, AttestNode, Command, CommandResult, CreateEntries,
+    EnableGovernance, EndGrant, InitializeCluster, Intent, IssueBatch, ItemResult,
+    PrepareAuthority, ProveAuthority, PublishAuthority, PutGrant, PutOperator, RaiseFormat,
+    Refusal, SetOperatorState, activate_authority,
 };
 use mintmark_proto::mintmark::state::v1::{
     Authority, AuthorityKind, Entry, Grant, LogKey, Operator, PqMode, Role, Selector, Server,
@@ -88,7 +87,7 @@ impl State {
 
     /// Returns when a removed server last left. It may have kept the keys that it received until then.
     pub fn server_left_at(&self) -> Timestamp {
-        Timestamp::from_unix_millis(self.servers.last_departure_ms)
+        Timestamp::from_unix_millis(self.servers.last_departure_ms())
     }
 }
 

@@ -35,7 +35,7 @@ impl Evictions {
         }
     }
 
-    pub(crate) fn complete_since(&self) -> Timestamp {
+    pub(super) fn complete_since(&self) -> Timestamp {
         self.complete_since
     }
 
@@ -69,7 +69,7 @@ impl Evictions {
     }
 
     /// Returns true if the agent was evicted after the given SVID issuance time.
-    pub(crate) fn was_evicted_since(&self, agent: &SpiffeId, issued_at: Timestamp) -> bool {
+    pub(super) fn was_evicted_since(&self, agent: &SpiffeId, issued_at: Timestamp) -> bool {
         let evicted_at = self.by_agent.get(&hash(agent));
         evicted_at.is_some_and(|at| issued_at <= latest_issue(*at))
     }

@@ -18,6 +18,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::AttestedAgent;
 use crate::State;
+use crate::agents::AttestedAgents;
 use crate::audit::changes::{Fields, created};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
@@ -73,14 +74,6 @@ fn check_name(name: &str) -> Decision<()> {
 }
 
 impl State {
-    fn agents_of_instance<'a>(
-        &'a self,
-        name: &str,
-    ) -> impl Iterator<Item = (&'a SpiffeId, &'a AttestedAgent)> + use<'a> {
-        let ids = self.nodes.by_instance.get(&name.to_owned());
-        ids.filter_map(|id| Some((id, self.nodes.get(id)?)))
-    }
-
     /// Checks an attestation against the instance's history, regardless of which agent ID the instance used before.
     pub(super) fn check_instance(&self, agent: &SpiffeId, body: &AttestNode) -> Decision<()> {
         let name = instance_name(&body.instance).unwrap_or_default();
@@ -88,7 +81,7 @@ impl State {
         if body.instance.len() > INSTANCE_MAX {
             return Err(CommandRefusal::invalid("the instance is too long"));
         }
-        let agents = || self.agents_of_instance(name);
+        let agents = || self.nodes.agents_of_instance(name);
         if let Some((banned, _)) = agents().find(|(_, node)| node.record.banned) {
             return Err(CommandRefusal::agent_banned(banned));
         }
@@ -124,7 +117,7 @@ impl State {
     ) -> Decision<CommandResult> {
         check_name(&body.instance)?;
         let mut agents = Vec::new();
-        for (agent, node) in self.agents_of_instance(&body.instance) {
+        for (agent, node) in self.nodes.agents_of_instance(&body.instance) {
             if node.record.banned {
                 return Err(CommandRefusal::readmission_of_banned(agent));
             }
@@ -220,13 +213,13 @@ impl ReviewedCommand for ReadmitInstance {
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
         // A pending request must not evict an agent that joined after another readmission.
-        let agents = state.agents_of_instance(&self.instance);
+        let agents = state.nodes.agents_of_instance(&self.instance);
         let times = agents.flat_map(|(_, node)| node.record.attested_at_ms.to_be_bytes());
         Ok(times.collect())
     }
 
     fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
-        let agents = || state.agents_of_instance(&self.instance);
+        let agents = || state.nodes.agents_of_instance(&self.instance);
         let fields = Fields::default().list("evicts", agents().map(|(agent, _)| agent));
         let mut change = created("instance.readmit", &self.instance, fields);
         if let Some((agent, node)) = agents().next() {
@@ -273,5 +266,15 @@ impl ReplicatedCommand for PruneAgents {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "agent.evict", String::new())
+    }
+}
+
+impl AttestedAgents {
+    fn agents_of_instance<'a>(
+        &'a self,
+        name: &str,
+    ) -> impl Iterator<Item = (&'a SpiffeId, &'a AttestedAgent)> + use<'a> {
+        let ids = self.by_instance.get(&name.to_owned());
+        ids.filter_map(|id| Some((id, self.get(id)?)))
     }
 }

@@ -17,7 +17,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, CommandResult, CreateJoinToken, Refusal};
-use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Selector};
+use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Selector, Snapshot};
 pub use mintmark_records::leaf::join_token_leaf_subject;
 
 use crate::State;
@@ -26,6 +26,7 @@ use crate::cluster::servers::role_reason;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::format::{FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 use crate::governance::privilege::Assigner;
 
 /// Maximum number of join tokens that can exist at once. Each uses a few hundred bytes of memory on every server.
@@ -68,7 +69,7 @@ impl JoinTokens {
         tokens.filter(|token| token.consumed_by_spki_sha256.is_empty())
     }
 
-    pub(crate) fn put(&mut self, hash: [u8; 32], token: JoinToken) {
+    fn put(&mut self, hash: [u8; 32], token: JoinToken) {
         self.remove(&hash);
         self.by_expiry.insert((token.expires_at_ms, hash));
         self.by_hash.insert(hash, token);
@@ -89,7 +90,7 @@ impl JoinTokens {
     }
 
     /// Expires the token that this agent joined with, if it still exists.
-    pub(crate) fn expire_for_agent(&mut self, agent: &SpiffeId, now: Timestamp) {
+    pub(super) fn expire_for_agent(&mut self, agent: &SpiffeId, now: Timestamp) {
         if let Some(hash) = join_token_hash(agent) {
             self.end_one(&hash, now);
         }
@@ -131,10 +132,35 @@ impl JoinTokens {
             self.remove(&hash);
         }
     }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self::default();
+        for token in &snapshot.join_tokens {
+            let hash = <[u8; 32]>::try_from(&*token.token_sha256);
+            let hash = hash.map_err(|_| SnapshotError::InvalidRecord("join token"))?;
+            decoded.put(hash, token.clone());
+        }
+        Ok(decoded)
+    }
+
+    /// Binds the token to the key. On first use only, returns the alias entry to create.
+    pub(super) fn consume_token(
+        &mut self,
+        agent: &SpiffeId,
+        body: &AttestNode,
+        spki_sha256: &[u8; 32],
+    ) -> Option<Entry> {
+        let hash = <[u8; 32]>::try_from(&*body.join_token_sha256).ok()?;
+        let token = self.get(&hash)?;
+        let first_use = token.consumed_by_spki_sha256.is_empty();
+        let alias = token.alias_spiffe_id.clone();
+        self.consume(&hash, spki_sha256, agent.as_str());
+        (first_use && !alias.is_empty()).then(|| alias_entry(agent, &alias, &hash))
+    }
 }
 
 impl State {
-    pub(crate) fn create_join_token(
+    fn create_join_token(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &CreateJoinToken,
@@ -254,7 +280,7 @@ impl State {
     }
 
     /// Checks that this attestation may use the token it references, if its method requires a token.
-    pub(crate) fn check_token_use(
+    pub(super) fn check_token_use(
         &self,
         agent: &SpiffeId,
         body: &AttestNode,
@@ -324,23 +350,8 @@ impl State {
         SpiffeId::parse(&token.alias_spiffe_id).is_ok_and(|id| id.is_server())
     }
 
-    /// Binds the token to the key. On first use only, returns the alias entry to create.
-    pub(crate) fn consume_token(
-        &mut self,
-        agent: &SpiffeId,
-        body: &AttestNode,
-        spki_sha256: &[u8; 32],
-    ) -> Option<Entry> {
-        let hash = <[u8; 32]>::try_from(&*body.join_token_sha256).ok()?;
-        let token = self.tokens.get(&hash)?;
-        let first_use = token.consumed_by_spki_sha256.is_empty();
-        let alias = token.alias_spiffe_id.clone();
-        self.tokens.consume(&hash, spki_sha256, agent.as_str());
-        (first_use && !alias.is_empty()).then(|| alias_entry(agent, &alias, &hash))
-    }
-
     /// Deletes the entries that alias only this agent, as SPIRE does when a join token agent is evicted.
-    pub(crate) fn delete_token_aliases(
+    pub(super) fn delete_token_aliases(
         &mut self,
         context: &mut ApplyContext<'_>,
         agent: &SpiffeId,
@@ -377,5 +388,19 @@ fn alias_entry(agent: &SpiffeId, alias: &str, hash: &[u8; 32]) -> Entry {
             value: agent.as_str().to_owned(),
         }],
         ..Entry::default()
+    }
+}
+
+/// Read access. Lists are sorted by key.
+impl State {
+    /// Iterates over the unused join tokens, earliest expiry first.
+    pub fn unused_join_tokens_by_expiry(&self) -> impl Iterator<Item = &JoinToken> {
+        self.tokens.unused_by_expiry()
+    }
+
+    /// The join token with this SHA-256.
+    #[must_use]
+    pub fn join_token_by_hash(&self, sha256: &[u8; 32]) -> Option<&JoinToken> {
+        self.tokens.get(sha256)
     }
 }

@@ -12,7 +12,7 @@ pub(crate) use mintmark_records::join_token::name_of_token;
 pub use mintmark_records::join_token::{PENDING_AGENT_PREFIX, pending_agent_id};
 
 use crate::State;
-use crate::agents::{AGENT_ID_SELECTOR, JOIN_TOKEN_PATH_PREFIX};
+use crate::agents::{AGENT_ID_SELECTOR, AttestedAgents, JOIN_TOKEN_PATH_PREFIX};
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_PENDING_AGENTS;
 
@@ -45,7 +45,7 @@ impl State {
             return id.clone();
         }
         let name = pending_agent_id(id);
-        self.joined(&name).unwrap_or(name)
+        self.nodes.joined(&name).unwrap_or(name)
     }
 
     /// Returns the form in which entries currently store these selectors.
@@ -70,7 +70,7 @@ impl State {
     }
 
     /// Returns true if an agent has joined with this token, or if an entry already refers to the token's future agent.
-    pub(crate) fn has_agent_for_token(&self, hash: &[u8; 32]) -> bool {
+    pub(super) fn has_agent_for_token(&self, hash: &[u8; 32]) -> bool {
         let domain = self.trust_domain();
         let Some(name) = domain.and_then(|domain| name_of_token(domain, hash)) else {
             return false;
@@ -105,14 +105,6 @@ impl State {
         entries
     }
 
-    /// Resolves a placeholder ID to the agent that joined with its token.
-    fn joined(&self, name: &SpiffeId) -> Option<SpiffeId> {
-        let name = name.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX)?;
-        let mut hash = [0; 32];
-        hex::decode_to_slice(name.strip_prefix(PENDING_AGENT_PREFIX)?, &mut hash).ok()?;
-        self.nodes.find_by_join_token(&hash).cloned()
-    }
-
     /// Migrates entries from earlier formats, which contain tokens in plaintext.
     pub(crate) fn hide_all_join_tokens(&mut self, context: &mut ApplyContext<'_>) {
         let concealed = self.entries.iter().filter_map(|old| {
@@ -138,7 +130,7 @@ impl State {
     }
 
     /// Switches entries back to the placeholder ID of an evicted agent, so that lookups by either ID still find them.
-    pub(crate) fn use_pending_id_in_entries(
+    pub(super) fn use_pending_id_in_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         agent: &SpiffeId,
@@ -163,5 +155,15 @@ impl State {
             entry.revision = entry.revision.saturating_add(1);
             self.store_entry(context, "entry.update", entry);
         }
+    }
+}
+
+impl AttestedAgents {
+    /// Resolves a placeholder ID to the agent that joined with its token.
+    fn joined(&self, name: &SpiffeId) -> Option<SpiffeId> {
+        let name = name.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX)?;
+        let mut hash = [0; 32];
+        hex::decode_to_slice(name.strip_prefix(PENDING_AGENT_PREFIX)?, &mut hash).ok()?;
+        self.find_by_join_token(&hash).cloned()
     }
 }

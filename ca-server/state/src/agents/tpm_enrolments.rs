@@ -14,6 +14,7 @@ use mintmark_proto::mintmark::node::v1::{StoredTpmEnrolment, TpmEnrolment};
 use mintmark_proto::mintmark::raft::v1::{
     Actor, AttestNode, CommandResult, CreateTpmEnrolments, DeleteTpmEnrolment,
 };
+use mintmark_proto::mintmark::state::v1::Snapshot;
 
 use crate::State;
 use crate::audit::changes::{Fields, created};
@@ -24,6 +25,7 @@ use crate::core::command::{
 };
 use crate::core::format::FORMAT_TOKENLESS_JOINS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 use crate::governance::privilege::relations::Budget;
 
 pub(super) const TPM_METHOD: &str = "tpm";
@@ -32,7 +34,25 @@ const ENROLMENTS_MAX: usize = 100_000;
 const ENROLMENT_BATCH_MAX: usize = 1_000;
 const NAME_MAX: usize = 128;
 
-pub(crate) type TpmEnrolments = BTreeMap<[u8; 32], StoredTpmEnrolment>;
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct TpmEnrolments(BTreeMap<[u8; 32], StoredTpmEnrolment>);
+
+impl TpmEnrolments {
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self::default();
+        for stored in &snapshot.tpm_enrolments {
+            let hash = stored.enrolment.as_ref().map(|one| &*one.ek_sha256);
+            let hash = hash.and_then(|hash| hash.try_into().ok());
+            let hash = hash.ok_or(SnapshotError::InvalidRecord("TPM enrolment"))?;
+            decoded.0.insert(hash, stored.clone());
+        }
+        Ok(decoded)
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.tpm_enrolments = self.0.values().cloned().collect();
+    }
+}
 
 fn subject(ek_sha256: &[u8]) -> String {
     format!("tpm/{}", hex::encode(ek_sha256))
@@ -61,7 +81,7 @@ impl State {
     /// Returns the enrolment of the endorsement key with this hash.
     #[must_use]
     pub fn tpm_enrolment(&self, ek_sha256: &[u8]) -> Option<&StoredTpmEnrolment> {
-        self.tpm_enrolments.get(ek_sha256)
+        self.tpm_enrolments.0.get(ek_sha256)
     }
 
     /// Iterates over the enrolments whose hashes are greater than `after`, ordered by hash.
@@ -70,7 +90,7 @@ impl State {
         after: Option<[u8; 32]>,
     ) -> impl Iterator<Item = &StoredTpmEnrolment> {
         let range = (after.map_or(Unbounded, Excluded), Unbounded);
-        self.tpm_enrolments.range(range).map(|(_, stored)| stored)
+        self.tpm_enrolments.0.range(range).map(|(_, stored)| stored)
     }
 
     /// Returns the ID of the agent that attests with this endorsement key.
@@ -104,10 +124,10 @@ impl State {
         if body.enrolments.len() > ENROLMENT_BATCH_MAX {
             return Err(CommandRefusal::too_many_records(ENROLMENT_BATCH_MAX));
         }
-        let mut new = TpmEnrolments::new();
+        let mut new = BTreeMap::<_, StoredTpmEnrolment>::new();
         for enrolment in &body.enrolments {
             let hash = check_enrolment(enrolment)?;
-            let known = self.tpm_enrolments.get(&hash).or_else(|| new.get(&hash));
+            let known = self.tpm_enrolments.0.get(&hash).or_else(|| new.get(&hash));
             match known.map(name_of) {
                 Some(name) if name == enrolment.name => {}
                 Some(_) => return Err(CommandRefusal::tpm_has_other_name(hex::encode(hash))),
@@ -120,11 +140,11 @@ impl State {
                 }
             }
         }
-        if self.tpm_enrolments.len().saturating_add(new.len()) > ENROLMENTS_MAX {
+        if self.tpm_enrolments.0.len().saturating_add(new.len()) > ENROLMENTS_MAX {
             return Err(CommandRefusal::tpm_enrolments_full(ENROLMENTS_MAX));
         }
         for (hash, stored) in new {
-            self.tpm_enrolments.insert(hash, stored);
+            self.tpm_enrolments.0.insert(hash, stored);
             let leaf = leaf_with_subject(context, "tpm.create", subject(&hash));
             self.append_leaf(context, leaf);
         }
@@ -137,7 +157,7 @@ impl State {
         body: &DeleteTpmEnrolment,
     ) -> Decision<CommandResult> {
         let hash = parse_sha256("ek_sha256", &body.ek_sha256)?;
-        if self.tpm_enrolments.remove(&hash).is_none() {
+        if self.tpm_enrolments.0.remove(&hash).is_none() {
             return Err(CommandRefusal::no_tpm_enrolment(hex::encode(hash)));
         }
         self.append_leaf(context, body.audit_event(context));

@@ -34,12 +34,12 @@ impl State {
     pub fn decide_unknown_agent(&self, svid: &AdoptAgent, now: Timestamp) -> UnknownAgentAction {
         let now = now.max(self.now);
         let known = self.check_serial_is_unknown(&svid.serial);
-        let (checked, answer) = if self.epochs.hold.is_some() {
+        let (checked, answer) = if self.issuance_hold().is_some() {
             (
                 self.check_issued_during_data_loss(svid, now),
                 UnknownAgentAction::AwaitRestoreConfirmation,
             )
-        } else if self.epochs.rebirth.is_some() {
+        } else if self.epoch_start().is_some() {
             // In earlier formats, `apply()` performs only the first of these two checks.
             let adopted = self.check_adoption(svid, now).map(drop);
             let checked = adopted.and_then(|()| self.check_issued_during_data_loss(svid, now));
@@ -136,7 +136,7 @@ impl State {
             end_of_time,
             crate::agents::evictions::Evictions::complete_since,
         );
-        let known = self.epochs.rebirth.as_ref().map_or(end_of_time, |rebirth| {
+        let known = self.epoch_start().map_or(end_of_time, |rebirth| {
             Timestamp::from_unix_millis(rebirth.known_until_ms)
                 .saturating_add(ISSUANCE_CLOCK_SKEW_MAX)
         });

@@ -18,7 +18,7 @@ use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
     /// Appends no leaf on success; otherwise signing the tree would grow it.
-    pub(crate) fn sign_checkpoint(
+    fn sign_checkpoint(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &SignCheckpoint,

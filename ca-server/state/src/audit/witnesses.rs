@@ -148,7 +148,7 @@ impl WitnessStatus {
 
     /// Handles a newly signed checkpoint. It is published immediately if no checkpoint has been published yet, or if
     /// the quorum has been missing for a long time.
-    pub(crate) fn record_checkpoint(&mut self, now: Timestamp, checkpoint: &Checkpoint) {
+    pub(super) fn record_checkpoint(&mut self, now: Timestamp, checkpoint: &Checkpoint) {
         let shown = self.record.shown.as_ref();
         let is_stale = shown.is_none_or(|shown| {
             let shown_at = Timestamp::from_unix_millis(shown.signed_at_ms);
@@ -188,6 +188,42 @@ impl WitnessStatus {
             }
         }
     }
+
+    /// Returns the settings before and after the command.
+    fn witness_settings_around(
+        &self,
+        body: &ChangeWitnesses,
+    ) -> (WitnessSettings, WitnessSettings) {
+        let before = self.record.settings.clone();
+        let before = before.unwrap_or_else(|| WitnessSettings {
+            limit_seconds: DEFAULT_QUORUM_OUTAGE_MAX.as_secs(),
+            grace_seconds: DEFAULT_RENEWAL_GRACE.as_secs(),
+            ..WitnessSettings::default()
+        });
+        // Setting a policy implies that its witnesses should be contacted.
+        let kept = match before.mode() {
+            WitnessMode::Off if body.policy.is_some() => WitnessMode::Observe.into(),
+            _ => before.mode,
+        };
+        let after = WitnessSettings {
+            mode: body.mode.unwrap_or(kept),
+            policy: body.policy.clone().unwrap_or_else(|| before.policy.clone()),
+            limit_seconds: body.limit_seconds.unwrap_or(before.limit_seconds),
+            grace_seconds: body.grace_seconds.unwrap_or(before.grace_seconds),
+        };
+        (before, after)
+    }
+
+    fn refuse_from(&self, forbidden: MissingQuorumEffect, now: Timestamp) -> Decision<()> {
+        if self.missing_quorum_effect(now) < forbidden {
+            return Ok(());
+        }
+        let missing = self.missing_for(now).as_secs();
+        Err(match forbidden {
+            MissingQuorumEffect::RefuseAll => CommandRefusal::unwitnessed(missing),
+            _ => CommandRefusal::unwitnessed_and_new(missing),
+        })
+    }
 }
 
 /// Parses the policy in these settings, if there is one.
@@ -204,13 +240,13 @@ fn parse(
 }
 
 impl State {
-    pub(crate) fn change_witnesses(
+    fn change_witnesses(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ChangeWitnesses,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_WITNESSES)?;
-        let (before, after) = self.witness_settings_around(body);
+        let (before, after) = self.witnesses.witness_settings_around(body);
         let policy = self.check_witness_settings(context.now, &before, &after)?;
         let mode = after.mode();
         let is_asked_anew = after.policy != before.policy || before.mode() == WitnessMode::Off;
@@ -230,31 +266,6 @@ impl State {
         );
         context.emit(Event::SettingsChanged);
         Ok(CommandResult::default())
-    }
-
-    /// Returns the settings before and after the command.
-    fn witness_settings_around(
-        &self,
-        body: &ChangeWitnesses,
-    ) -> (WitnessSettings, WitnessSettings) {
-        let before = self.witnesses.record.settings.clone();
-        let before = before.unwrap_or_else(|| WitnessSettings {
-            limit_seconds: DEFAULT_QUORUM_OUTAGE_MAX.as_secs(),
-            grace_seconds: DEFAULT_RENEWAL_GRACE.as_secs(),
-            ..WitnessSettings::default()
-        });
-        // Setting a policy implies that its witnesses should be contacted.
-        let kept = match before.mode() {
-            WitnessMode::Off if body.policy.is_some() => WitnessMode::Observe.into(),
-            _ => before.mode,
-        };
-        let after = WitnessSettings {
-            mode: body.mode.unwrap_or(kept),
-            policy: body.policy.clone().unwrap_or_else(|| before.policy.clone()),
-            limit_seconds: body.limit_seconds.unwrap_or(before.limit_seconds),
-            grace_seconds: body.grace_seconds.unwrap_or(before.grace_seconds),
-        };
-        (before, after)
     }
 
     fn check_witness_settings(
@@ -321,7 +332,7 @@ impl State {
     }
 
     /// Like a checkpoint, this appends no leaf on success.
-    pub(crate) fn record_cosignatures(
+    fn record_cosignatures(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordCosignatures,
@@ -396,12 +407,14 @@ impl State {
 
     /// In `strict` mode, refuses a new identity while the quorum is missing.
     pub(crate) fn check_witness_quorum_for_new_identity(&self, now: Timestamp) -> Decision<()> {
-        self.refuse_from(MissingQuorumEffect::RefuseNewIdentities, now)
+        self.witnesses
+            .refuse_from(MissingQuorumEffect::RefuseNewIdentities, now)
     }
 
     /// In `strict` mode, refuses a renewal once the grace period has also passed.
     pub(crate) fn check_witness_quorum_for_renewal(&self, now: Timestamp) -> Decision<()> {
-        self.refuse_from(MissingQuorumEffect::RefuseAll, now)
+        self.witnesses
+            .refuse_from(MissingQuorumEffect::RefuseAll, now)
     }
 
     /// Applies the check for a new identity or for a renewal, depending on the entry.
@@ -414,17 +427,6 @@ impl State {
             return self.check_witness_quorum_for_new_identity(now);
         }
         self.check_witness_quorum_for_renewal(now)
-    }
-
-    fn refuse_from(&self, forbidden: MissingQuorumEffect, now: Timestamp) -> Decision<()> {
-        if self.witnesses.missing_quorum_effect(now) < forbidden {
-            return Ok(());
-        }
-        let missing = self.witnesses.missing_for(now).as_secs();
-        Err(match forbidden {
-            MissingQuorumEffect::RefuseAll => CommandRefusal::unwitnessed(missing),
-            _ => CommandRefusal::unwitnessed_and_new(missing),
-        })
     }
 }
 

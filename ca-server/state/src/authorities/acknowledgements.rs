@@ -93,12 +93,12 @@ impl State {
                 .all(|party| party.starts_with("server/"))
     }
 
-    pub(crate) fn activate_authority(
+    pub(super) fn activate_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ActivateAuthority,
     ) -> Decision<CommandResult> {
-        let mut authority = self.require_authority(&body.authority_id)?;
+        let mut authority = self.authorities.require_authority(&body.authority_id)?;
         self.check_activable(&authority, body.ground(), context.now)?;
         let missing = missing_acknowledgements(self, &body.authority_id, context.now);
         self.check_ground(context, &authority, body.ground(), &missing)?;

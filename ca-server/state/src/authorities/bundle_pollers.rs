@@ -11,7 +11,7 @@ use std::time::Duration;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::federation::FETCH_PERIOD_MIN;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordBundlePoll};
-use mintmark_proto::mintmark::state::v1::{Authority, BundlePoller};
+use mintmark_proto::mintmark::state::v1::{Authority, BundlePoller, BundlePollers, Snapshot};
 
 use crate::State;
 use crate::core::apply_context::ApplyContext;
@@ -30,6 +30,21 @@ const LEAD_PERIODS: u32 = 3;
 /// to more than four periods.
 const LEAD_PERIODS_AFTER_RESTORE: u32 = 5;
 
+/// The recent pollers, and the time of the last compromise.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct RecentPollers(BundlePollers);
+
+impl RecentPollers {
+    pub(crate) fn decode(snapshot: &Snapshot) -> Self {
+        Self(snapshot.bundle_pollers.clone().unwrap_or_default())
+    }
+
+    /// Omits an empty record, which keeps the snapshots of older formats unchanged.
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.bundle_pollers = (self.0 != BundlePollers::default()).then(|| self.0.clone());
+    }
+}
+
 impl State {
     pub(crate) fn record_bundle_poll(
         &mut self,
@@ -41,7 +56,7 @@ impl State {
         let address =
             address.map_err(|_| CommandRefusal::invalid("address is not an IP address"))?;
         let address = address.to_string();
-        let pollers = &mut self.federation.pollers.pollers;
+        let pollers = &mut self.pollers.0.pollers;
         pollers.retain(|poller| poller.address != address);
         pollers.sort_by_key(|poller| std::cmp::Reverse(poller.polled_at_ms));
         pollers.truncate(BUNDLE_POLLERS_MAX - 1);
@@ -54,7 +69,7 @@ impl State {
     }
 
     pub(crate) fn prune_bundle_pollers(&mut self, now: Timestamp) {
-        self.federation.pollers.pollers = self.bundle_pollers(now).cloned().collect();
+        self.pollers.0.pollers = self.bundle_pollers(now).cloned().collect();
     }
 
     /// Records that the keys of all current authorities may be compromised, so that their successors are activated
@@ -62,7 +77,7 @@ impl State {
     pub(crate) fn record_authority_compromise(&mut self, now: Timestamp) {
         if self.format_version() >= FORMAT_GUARDS {
             let before_ms = self.authorities.time_after_last_prepared_ms(now);
-            self.federation.pollers.compromised_before_ms = before_ms;
+            self.pollers.0.compromised_before_ms = before_ms;
         }
     }
 
@@ -70,7 +85,7 @@ impl State {
     /// the polls since the backup are lost.
     pub fn bundle_pollers(&self, now: Timestamp) -> impl Iterator<Item = &BundlePoller> {
         let restored_at_ms = self.epoch_start().map_or(0, |start| start.began_at_ms);
-        let pollers = self.federation.pollers.pollers.iter();
+        let pollers = self.pollers.0.pollers.iter();
         pollers.filter(move |poller| {
             let since = Timestamp::from_unix_millis(poller.polled_at_ms.max(restored_at_ms));
             now.since(since) < POLLER_TTL
@@ -80,7 +95,7 @@ impl State {
     /// Returns true if a request from this address should be recorded in the log.
     #[must_use]
     pub fn should_record_bundle_poll(&self, address: IpAddr, now: Timestamp) -> bool {
-        let (pollers, address) = (&self.federation.pollers.pollers, address.to_string());
+        let (pollers, address) = (&self.pollers.0.pollers, address.to_string());
         let is_due = |poller: &BundlePoller| {
             now.since(Timestamp::from_unix_millis(poller.polled_at_ms)) >= RECORD_PERIOD
         };
@@ -98,13 +113,13 @@ impl State {
         let (has_partners, is_compromised) = match self.format_version() >= FORMAT_GUARDS {
             true => (
                 self.bundle_pollers(now).next().is_some(),
-                active.prepared_at_ms < self.federation.pollers.compromised_before_ms,
+                active.prepared_at_ms < self.pollers.0.compromised_before_ms,
             ),
             // Older formats record neither pollers nor compromises, so infer them: most federations are mutual, and the
             // trust-domain key is replaced after a compromise.
             false => (
                 self.federated_domains().len() > 0,
-                self.keys.may_be_exposed || self.trust_domain_key_change().is_some(),
+                self.keys.may_be_exposed() || self.trust_domain_key_change().is_some(),
             ),
         };
         if !has_partners || is_compromised || active.tainted {

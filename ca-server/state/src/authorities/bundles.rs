@@ -28,7 +28,7 @@ const REFRESH_MIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TrustDomainBundle {
     trust: Arc<ClusterAuthorities>,
-    pub(crate) change_count: u64,
+    change_count: u64,
 }
 
 impl TrustDomainBundle {
@@ -75,6 +75,10 @@ impl TrustDomainBundle {
             change_count: bundle_change_count,
         }
     }
+
+    pub(crate) fn change_count(&self) -> u64 {
+        self.change_count
+    }
 }
 
 /// Returns the certificates of the X.509 authorities in the given set.
@@ -102,7 +106,7 @@ impl State {
     #[must_use]
     pub fn trust_bundle(&self) -> Option<Arc<Bundle>> {
         let cluster = self.cluster.as_ref()?;
-        Some(Arc::clone(cluster.bundle.trust.bundle()))
+        Some(Arc::clone(cluster.bundle().trust.bundle()))
     }
 
     /// Returns the cluster's own unrevoked authorities, which are used to authenticate callers. The value is rebuilt on
@@ -110,7 +114,7 @@ impl State {
     #[must_use]
     pub fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
         let cluster = self.cluster.as_ref()?;
-        Some(Arc::clone(&cluster.bundle.trust))
+        Some(Arc::clone(&cluster.bundle().trust))
     }
 
     /// Builds a trust set from the authorities that match `is_included`, even if they are no longer in use, and from
@@ -162,21 +166,18 @@ impl State {
         let Some(cluster) = &mut self.cluster else {
             return;
         };
-        let next = TrustDomainBundle::from_authorities(
-            &cluster.trust_domain,
-            &self.authorities,
-            &cluster.settings,
-            cluster.epoch,
-            cluster.bundle.change_count.saturating_add(1),
-        );
-        let present = &cluster.bundle.trust;
+        let next = cluster.next_bundle(&self.authorities);
+        let present = &cluster.bundle().trust;
         let is_same = next.trust.has_same_authorities(present);
         if next.trust.bundle().differs_from(present.bundle()) || is_told && !is_same {
-            cluster.bundle = next;
+            cluster.publish_bundle(next);
             context.emit(Event::BundleChanged);
         } else if !is_same {
             let trust = next.trust.with_bundle(Arc::clone(present.bundle()));
-            cluster.bundle.trust = Arc::new(trust);
+            cluster.publish_bundle(TrustDomainBundle {
+                trust: Arc::new(trust),
+                change_count: cluster.bundle().change_count,
+            });
         }
         // An authority counts as published even if its root was already in the bundle.
         let sequence = self.bundle_sequence();
@@ -186,14 +187,8 @@ impl State {
     /// Announces the cluster's own authorities to agents, which older formats did not do.
     pub(crate) fn announce_cluster_trust(&mut self, context: &mut ApplyContext<'_>) {
         let clusters = self.cluster.as_mut();
-        if let Some(cluster) = clusters.filter(|one| !one.bundle.trust.bundle().is_empty()) {
-            cluster.bundle = TrustDomainBundle::from_authorities(
-                &cluster.trust_domain,
-                &self.authorities,
-                &cluster.settings,
-                cluster.epoch,
-                cluster.bundle.change_count.saturating_add(1),
-            );
+        if let Some(cluster) = clusters.filter(|one| !one.bundle().trust.bundle().is_empty()) {
+            cluster.publish_bundle(cluster.next_bundle(&self.authorities));
             context.emit(Event::BundleChanged);
         }
     }

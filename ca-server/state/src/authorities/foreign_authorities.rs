@@ -17,8 +17,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
 pub use mintmark_records::authority::other_trust_domain_of;
 
 use crate::State;
-use crate::authorities::check_bundle_authority;
-use crate::authorities::{Authorities, check_new_authority, is_in_bundle};
+use crate::authorities::{Authorities, check_bundle_authority, check_new_authority, is_in_bundle};
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -29,11 +28,11 @@ pub const FOREIGN_AUTHORITIES_MAX: usize = 500;
 
 impl Authorities {
     /// Iterates over the foreign authorities, including revoked ones.
-    pub(crate) fn foreign(&self) -> impl Iterator<Item = &Authority> {
+    pub(super) fn foreign(&self) -> impl Iterator<Item = &Authority> {
         self.foreign_by_id.values()
     }
 
-    pub(crate) fn put_foreign(&mut self, authority: Authority) {
+    pub(super) fn put_foreign(&mut self, authority: Authority) {
         self.foreign_by_id.insert(authority.id.clone(), authority);
     }
 
@@ -82,7 +81,7 @@ impl State {
             let is_same = |known: &Authority| {
                 known.id == one.id || known.public_key_spki == one.public_key_spki
             };
-            let rebirth = self.epochs.rebirth.as_ref();
+            let rebirth = self.epoch_start();
             let was_denied = rebirth.is_some_and(|last| last.denied_authorities.contains(&one.id));
             let is_over = one.not_after_ms != 0 && one.not_after_ms <= now.unix_millis();
             let is_own = self.authorities.iter().any(is_same);
@@ -125,7 +124,7 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn append_authorities(
+    fn append_authorities(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &AppendAuthorities,
@@ -179,7 +178,7 @@ impl State {
     }
 
     /// Revokes a foreign authority, or returns `None` if the bundle has none with this ID.
-    pub(crate) fn revoke_foreign_authority(
+    pub(super) fn revoke_foreign_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         id: &str,

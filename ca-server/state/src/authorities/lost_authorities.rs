@@ -42,7 +42,7 @@ fn public_part(authority: &Authority) -> Authority {
 }
 
 impl State {
-    pub(crate) fn adopt_authorities(
+    fn adopt_authorities(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &AdoptAuthorities,
@@ -68,7 +68,7 @@ impl State {
     /// Returns true if this epoch started recently enough that agents from the previous epoch may still reconnect.
     #[must_use]
     pub fn is_epoch_recent(&self, now: Timestamp) -> bool {
-        self.epochs.rebirth.as_ref().is_some_and(|rebirth| {
+        self.epoch_start().is_some_and(|rebirth| {
             let began_at = Timestamp::from_unix_millis(rebirth.began_at_ms);
             now.since(began_at) <= RESUME_OFFLINE_MAX
         })
@@ -78,7 +78,7 @@ impl State {
     /// or, if the disks were rolled back, after the current bundle.
     #[must_use]
     pub fn may_have_lost_bundle(&self, bundle_sequence: u64) -> bool {
-        let known = match &self.epochs.rebirth {
+        let known = match self.epoch_start() {
             Some(rebirth) if rebirth.known_bundle_sequence == 0 => return false,
             Some(rebirth) => rebirth.known_bundle_sequence,
             None => self.bundle_sequence(),
@@ -121,7 +121,7 @@ impl State {
             known.id == candidate.id || known.public_key_spki == candidate.public_key_spki
         };
         !candidate.tainted
-            && !self.epochs.rebirth.as_ref().is_some_and(denied)
+            && !self.epoch_start().is_some_and(denied)
             && !self.authorities.iter().any(is_same)
             && check_new_authority(candidate).is_ok()
             && check_bundle_authority(candidate).is_ok()

@@ -48,7 +48,7 @@ impl State {
     /// Returns true if a server has left, or a backup was restored, since the key was created.
     #[must_use]
     pub fn may_requested_key_be_exposed(&self, request: &AuthorityRequest) -> bool {
-        request.created_at_ms < self.servers.last_departure_ms
+        request.created_at_ms < self.servers.last_departure_ms()
     }
 
     /// Returns the authority that the import would store.
@@ -73,14 +73,14 @@ impl State {
         if asked.not_before_ms > latest_begin || asked.not_after_ms <= now.unix_millis() {
             return Err(CommandRefusal::authority_not_valid_now());
         }
-        let rebirth = self.epochs.rebirth.as_ref();
+        let rebirth = self.epoch_start();
         if rebirth.is_some_and(|rebirth| rebirth.denied_authorities.contains(&asked.id)) {
             return Err(conflict(
                 "this authority was tainted or revoked after the restored backup was made. Start again with \
                  `mintmark authority csr --new-key`",
             ));
         }
-        let replaced_before_ms = self.replacement.as_ref().map_or(0, |one| one.started_at_ms);
+        let replaced_before_ms = self.replacement().map_or(0, |one| one.started_at_ms);
         let earliest_begin = now.saturating_sub(SVID_BACKDATE).floor_to_second();
         let mut authority = Authority {
             state: AuthorityState::Prepared.into(),
@@ -88,7 +88,7 @@ impl State {
             not_before_ms: asked.not_before_ms.max(earliest_begin.unix_millis()),
             vault_record: request.vault_record.clone(),
             prepared_at_ms: (self.authorities.time_after_last_prepared_ms(now))
-                .max(self.servers.last_departure_ms)
+                .max(self.servers.last_departure_ms())
                 .max(replaced_before_ms),
             ..asked
         };
@@ -138,7 +138,7 @@ impl State {
             csr: body.csr.clone(),
             public_key_spki: body.public_key_spki.clone(),
             vault_record: key.name.clone(),
-            created_at_ms: now_ms.max(self.servers.last_departure_ms),
+            created_at_ms: now_ms.max(self.servers.last_departure_ms()),
         };
         if let Some(discarded) = self.authorities.request.replace(request) {
             self.vault.remove_record(&discarded.vault_record);

@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, ControlReplacement, ReplaceAuthorities};
 use mintmark_proto::mintmark::state::v1::{
-    AttestedNode, Authority, AuthorityKind, AuthorityState, Replacement,
+    AttestedNode, Authority, AuthorityKind, AuthorityState, Replacement, Snapshot,
 };
 
 use crate::State;
@@ -23,8 +23,22 @@ use crate::core::refusals::{CommandRefusal, Decision};
 /// The kinds of authorities that are rotated automatically.
 pub const ROTATED_KINDS: [AuthorityKind; 2] = [AuthorityKind::X509, AuthorityKind::Jwt];
 
+/// The most recent replacement, which may still be in progress.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct LatestReplacement(Option<Replacement>);
+
+impl LatestReplacement {
+    pub(crate) fn decode(snapshot: &Snapshot) -> Self {
+        Self(snapshot.replacement.clone())
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.replacement = self.0.clone();
+    }
+}
+
 impl State {
-    pub(crate) fn replace_authorities(
+    fn replace_authorities(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ReplaceAuthorities,
@@ -50,7 +64,7 @@ impl State {
             ..Replacement::default()
         };
         let leaf = replacement_leaf(context, "replacement.start", &replacement);
-        self.replacement = Some(replacement);
+        self.replacement.0 = Some(replacement);
         self.append_leaf(context, leaf);
         Ok(CommandResult::default())
     }
@@ -74,19 +88,19 @@ impl State {
             Order::Unspecified => return Err(CommandRefusal::invalid("the order is missing")),
         }
         let leaf = replacement_leaf(context, control_action(body.order()), &replacement);
-        self.replacement = Some(replacement);
+        self.replacement.0 = Some(replacement);
         self.append_leaf(context, leaf);
         Ok(CommandResult::default())
     }
 
     /// Ends the replacement if it is complete. Called after every authority transition.
-    pub(crate) fn finish_replacement_if_done(&mut self, now: Timestamp) {
+    pub(super) fn finish_replacement_if_done(&mut self, now: Timestamp) {
         let is_done = self.running_replacement().is_some_and(|running| {
             running
                 .kinds()
                 .all(|kind| self.is_kind_replaced(running, kind))
         });
-        if is_done && let Some(replacement) = &mut self.replacement {
+        if is_done && let Some(replacement) = &mut self.replacement.0 {
             // 0 would mean that it is still running.
             replacement.ended_at_ms = now.unix_millis().max(1);
             replacement.paused = false;
@@ -109,14 +123,14 @@ impl State {
     /// Returns the most recent replacement, whether or not it has ended.
     #[must_use]
     pub fn replacement(&self) -> Option<&Replacement> {
-        self.replacement.as_ref()
+        self.replacement.0.as_ref()
     }
 
     /// Returns the replacement in progress, even if it is paused.
     #[must_use]
     pub fn running_replacement(&self) -> Option<&Replacement> {
         let is_running = |one: &&Replacement| one.ended_at_ms == 0;
-        self.replacement.as_ref().filter(is_running)
+        self.replacement.0.as_ref().filter(is_running)
     }
 
     /// Returns true if a running, unpaused replacement covers this authority.

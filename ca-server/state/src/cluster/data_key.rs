@@ -99,7 +99,7 @@ impl State {
     /// Returns true if a removed server has the current data key.
     #[must_use]
     pub fn may_data_key_be_exposed(&self) -> bool {
-        let known = self.vault.exposed_data_key_version;
+        let known = self.vault.exposed_data_key_version();
         known != 0 && known >= self.data_key_version()
     }
 
@@ -111,7 +111,7 @@ impl State {
         })
     }
 
-    pub(crate) fn replace_data_key(
+    fn replace_data_key(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ReplaceDataKey,
@@ -154,7 +154,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn reseal_vault_records(
+    fn reseal_vault_records(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ResealVaultRecords,
@@ -178,7 +178,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn drop_data_keys(
+    fn drop_data_keys(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &DropDataKeys,

@@ -20,12 +20,11 @@ use mintmark_proto::mintmark::raft::v1::{
     AdoptAgent, BanAgent, BeginEpoch, CommandResult, HoldIssuing, LostBan, NoteBackup, Refusal,
 };
 use mintmark_proto::mintmark::state::v1::{
-    AttestedNode, AuthorityState, FormerServer, Hold, Rebirth, Server,
+    AttestedNode, AuthorityState, FormerServer, Hold, Rebirth, Server, Snapshot,
 };
 
 use crate::State;
 use crate::agents::{AttestedAgent, JOIN_TOKEN_METHOD, RESUME_OFFLINE_MAX};
-use crate::authorities::bundles::TrustDomainBundle;
 use crate::cluster::servers::{check_server, first_id_of_epoch};
 use crate::cluster::settings::{EPOCH_MAX, check_log_key};
 use crate::core::apply_context::{
@@ -51,13 +50,39 @@ const TEXT_MAX: usize = 128;
 /// The state's record of data loss, restores and backups.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct EpochHistory {
-    pub(crate) hold: Option<Hold>,
-    pub(crate) rebirth: Option<Rebirth>,
-    pub(crate) backed_up_at_ms: i64,
+    hold: Option<Hold>,
+    rebirth: Option<Rebirth>,
+    backed_up_at_ms: i64,
+}
+
+impl EpochHistory {
+    pub(crate) fn decode(snapshot: &Snapshot) -> Self {
+        Self {
+            hold: snapshot.hold.clone(),
+            rebirth: snapshot.rebirth.clone(),
+            backed_up_at_ms: snapshot.backed_up_at_ms,
+        }
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.hold = self.hold.clone();
+        snapshot.rebirth = self.rebirth.clone();
+        snapshot.backed_up_at_ms = self.backed_up_at_ms;
+    }
+
+    /// Fails if issuance is on hold pending an operator's confirmation of a restore.
+    pub(crate) fn check_issuance_not_held(&self) -> Decision<()> {
+        if self.hold.is_none() {
+            return Ok(());
+        }
+        let detail =
+            "agents remember a later state than this one; an operator has to confirm the restore";
+        Err(CommandRefusal::new(Refusal::Held, detail))
+    }
 }
 
 impl State {
-    pub(crate) fn hold_issuing(
+    fn hold_issuing(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &HoldIssuing,
@@ -93,17 +118,7 @@ impl State {
         }
     }
 
-    /// Fails if issuance is on hold pending an operator's confirmation of a restore.
-    pub(crate) fn check_issuance_not_held(&self) -> Decision<()> {
-        if self.epochs.hold.is_none() {
-            return Ok(());
-        }
-        let detail =
-            "agents remember a later state than this one; an operator has to confirm the restore";
-        Err(CommandRefusal::new(Refusal::Held, detail))
-    }
-
-    pub(crate) fn begin_epoch(
+    fn begin_epoch(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &BeginEpoch,
@@ -124,17 +139,15 @@ impl State {
         let Some(cluster) = &mut self.cluster else {
             return Err(not_initialized_refusal());
         };
-        cluster.epoch = body.epoch;
-        cluster.log_key = log_key;
-        cluster.log_verifier = log_verifier;
+        cluster.begin_epoch(body.epoch, log_key, log_verifier);
         self.vault.put_record(record);
         // The new log has its own origin, key and checkpoints.
-        self.audit.last_checkpoint = None;
+        self.audit.forget_checkpoint();
         self.witnesses.reset(context.now, None);
         // During the lost period, tokens may have been consumed or revoked, and requests may have had different
         // results.
         self.tokens = crate::agents::join_tokens::JoinTokens::default();
-        self.end_all_sessions(context.now);
+        self.operators.end_all_sessions(context.now);
         self.approvals.void_all_requests(context.now);
         self.idempotency = crate::core::idempotency::RememberedResults::default();
         if let Some(server) = only_server {
@@ -297,11 +310,7 @@ impl State {
         if self.format_version() < FORMAT_RELEASE_0_3 {
             return Vec::new();
         }
-        let gone = self
-            .servers
-            .by_id
-            .values()
-            .filter(|_| only_server.is_some());
+        let gone = self.servers().filter(|_| only_server.is_some());
         let gone = gone.map(|server| FormerServer {
             name: server.name.clone(),
             api_address: server.api_address.clone(),
@@ -352,13 +361,11 @@ impl State {
 
     /// Makes this server the only member of the cluster.
     fn keep_only(&mut self, server: Server, body: &BeginEpoch) {
-        let gone: Vec<u64> = self.servers.by_id.keys().copied().collect();
+        let gone: Vec<u64> = self.servers().map(|one| one.node_id).collect();
         for node in gone {
             self.vault.remove_wrapped_keys(node);
         }
-        self.servers.by_id.clear();
-        self.servers.reserve_id(server.node_id);
-        self.servers.by_id.insert(server.node_id, server);
+        self.servers.keep_only(server);
         for key in &body.wrapped_data_keys {
             self.vault.put_wrapped_key(key.clone());
         }
@@ -393,28 +400,13 @@ impl State {
     /// Schedules immediate rotation of the previous epoch's authorities and data keys, as when a server is removed.
     /// Other parties may have a copy of the data that this state was restored from.
     fn mistrust_keys(&mut self, now: Timestamp) {
-        self.servers.last_departure_ms = self.authorities.time_after_last_prepared_ms(now);
+        self.servers
+            .record_departure(self.authorities.time_after_last_prepared_ms(now));
         let data_key = self.vault.all_wrapped_keys().map(|key| key.version).max();
-        self.vault.exposed_data_key_version = data_key
-            .unwrap_or(0)
-            .max(self.vault.exposed_data_key_version);
+        self.vault.mark_exposed(data_key.unwrap_or(0));
     }
 
-    fn renumber_bundle(&mut self, context: &mut ApplyContext<'_>) {
-        let Some(cluster) = &mut self.cluster else {
-            return;
-        };
-        cluster.bundle = TrustDomainBundle::from_authorities(
-            &cluster.trust_domain,
-            &self.authorities,
-            &cluster.settings,
-            cluster.epoch,
-            1,
-        );
-        context.emit(Event::BundleChanged);
-    }
-
-    pub(crate) fn adopt_agent(
+    fn adopt_agent(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &AdoptAgent,
@@ -502,7 +494,7 @@ impl State {
         }
     }
 
-    pub(crate) fn record_backup(
+    fn record_backup(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &NoteBackup,
@@ -553,7 +545,7 @@ impl State {
     /// Returns the node ID for the first server of an epoch.
     #[must_use]
     pub fn first_server_id(&self, epoch: u64) -> u64 {
-        self.servers.next_id.max(first_id_of_epoch(epoch))
+        self.next_server_id().max(first_id_of_epoch(epoch))
     }
 }
 

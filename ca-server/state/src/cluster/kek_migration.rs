@@ -71,12 +71,10 @@ impl State {
         let requested_at_ms = earlier
             .map(|migration| migration.requested_at_ms.saturating_add(1))
             .fold(context.now.unix_millis(), i64::max);
-        for server in self.servers.by_id.values_mut() {
-            server.kek_migration = Some(KekMigration {
-                to_key_services: body.to_key_services,
-                requested_at_ms,
-            });
-        }
+        self.servers.request_kek_migration(KekMigration {
+            to_key_services: body.to_key_services,
+            requested_at_ms,
+        });
         let leaf = body.audit_event(context);
         self.append_leaf(context, leaf);
         context.emit(Event::ServersChanged);

@@ -12,7 +12,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Attestation, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{AdmitServer, CommandResult, ForgetServer, RemoveServer};
-use mintmark_proto::mintmark::state::v1::{Authority, Server};
+use mintmark_proto::mintmark::state::v1::{Authority, KekMigration, Server, Snapshot};
 
 use crate::State;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
@@ -40,11 +40,11 @@ const POD_METHOD: &str = "k8s_pod";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Servers {
-    pub(crate) by_id: BTreeMap<u64, Server>,
+    by_id: BTreeMap<u64, Server>,
     /// The next ID to assign.
-    pub(crate) next_id: u64,
+    next_id: u64,
     /// When the last removed server left.
-    pub(crate) last_departure_ms: i64,
+    last_departure_ms: i64,
 }
 
 impl Servers {
@@ -63,8 +63,55 @@ impl Servers {
     }
 
     /// Reserves an ID that was assigned elsewhere.
-    pub(crate) fn reserve_id(&mut self, id: u64) {
+    fn reserve_id(&mut self, id: u64) {
         self.next_id = self.next_id.max(id.saturating_add(1));
+    }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Self {
+        let servers = snapshot.servers.iter();
+        Self {
+            by_id: servers.map(|one| (one.node_id, one.clone())).collect(),
+            next_id: snapshot.next_node_id,
+            last_departure_ms: snapshot.server_left_at_ms,
+        }
+    }
+
+    /// Replaces all members with one server, whose ID was assigned elsewhere.
+    pub(super) fn keep_only(&mut self, server: Server) {
+        self.by_id.clear();
+        self.add_founder(server);
+    }
+
+    /// Adds the first server of a cluster or of an epoch.
+    pub(super) fn add_founder(&mut self, server: Server) {
+        self.reserve_id(server.node_id);
+        self.by_id.insert(server.node_id, server);
+    }
+
+    pub(crate) fn last_departure_ms(&self) -> i64 {
+        self.last_departure_ms
+    }
+
+    pub(super) fn record_departure(&mut self, at_ms: i64) {
+        self.last_departure_ms = at_ms;
+    }
+
+    pub(super) fn mark_compromised(&mut self, id: u64) {
+        if let Some(server) = self.by_id.get_mut(&id) {
+            server.compromised = true;
+        }
+    }
+
+    pub(super) fn replace_peer_certificate(&mut self, id: u64, certificate: Vec<u8>) {
+        if let Some(server) = self.by_id.get_mut(&id) {
+            server.peer_certificate = certificate;
+        }
+    }
+
+    pub(super) fn request_kek_migration(&mut self, migration: KekMigration) {
+        for server in self.by_id.values_mut() {
+            server.kek_migration = Some(migration);
+        }
     }
 }
 
@@ -106,7 +153,7 @@ impl State {
         Ok((token, known))
     }
 
-    pub(crate) fn admit_server(
+    fn admit_server(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &AdmitServer,
@@ -230,7 +277,7 @@ impl State {
         }
     }
 
-    pub(crate) fn remove_server(
+    fn remove_server(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RemoveServer,
@@ -266,7 +313,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn forget_server(
+    fn forget_server(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ForgetServer,
@@ -280,8 +327,10 @@ impl State {
         self.servers.last_departure_ms = self.authorities.time_after_last_prepared_ms(context.now);
         if self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT {
             let known = self.wrapped_data_key(id).map_or(0, |key| key.version);
-            self.vault.exposed_data_key_version = self.vault.exposed_data_key_version.max(known);
-            self.keys.may_be_exposed |= is_compromised;
+            self.vault.mark_exposed(known);
+            if is_compromised {
+                self.keys.mark_exposed();
+            }
         }
         if is_compromised {
             self.record_authority_compromise(context.now);

@@ -12,7 +12,7 @@ use mintmark_proto::mintmark::raft::v1::{
     Actor, ChangeSettings, CommandResult, InitializeCluster, Refusal,
 };
 use mintmark_proto::mintmark::state::v1::{
-    JwtKey, LogKey, PqMode, Provider, Settings, TrustDomainKey,
+    JwtKey, LogKey, PqMode, Provider, Settings, Snapshot, TrustDomainKey,
 };
 use mintmark_tlog::note::NoteVerifier;
 
@@ -29,6 +29,7 @@ use crate::core::format::{
 use crate::core::refusals::{
     CommandRefusal, Decision, expand_refusal_reasons, not_initialized_refusal,
 };
+use crate::core::snapshot::SnapshotError;
 use crate::governance::approvals::is_remote;
 pub use mintmark_records::settings::{
     RETENTION_FOREVER, SettingChange, diff_settings, to_key_values,
@@ -52,17 +53,107 @@ const CERTIFICATE_MAX: usize = 32 * 1024;
 /// The identity, settings and keys of an initialised cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ClusterRecord {
-    pub(crate) trust_domain: TrustDomain,
-    pub(crate) cluster_id: [u8; 16],
-    pub(crate) epoch: u64,
-    pub(crate) settings: Settings,
-    pub(crate) ttls: TtlPolicy,
-    pub(crate) trust_domain_key: TrustDomainKey,
-    pub(crate) log_key: LogKey,
-    pub(crate) log_verifier: NoteVerifier,
-    pub(crate) bundle: TrustDomainBundle,
+    trust_domain: TrustDomain,
+    cluster_id: [u8; 16],
+    epoch: u64,
+    settings: Settings,
+    ttls: TtlPolicy,
+    trust_domain_key: TrustDomainKey,
+    log_key: LogKey,
+    log_verifier: NoteVerifier,
+    bundle: TrustDomainBundle,
     /// The state format that all servers use.
-    pub(crate) format: u32,
+    format: u32,
+}
+
+impl ClusterRecord {
+    pub(crate) fn decode(
+        snapshot: &Snapshot,
+        authorities: &Authorities,
+    ) -> Result<Option<Self>, SnapshotError> {
+        if snapshot.trust_domain.is_empty() {
+            return Ok(None);
+        }
+        let wrong = |what| move |_| SnapshotError::InvalidRecord(what);
+        let trust_domain = TrustDomain::parse(&snapshot.trust_domain)
+            .map_err(|_| SnapshotError::InvalidRecord("trust domain"))?;
+        let cluster_id = <[u8; 16]>::try_from(&*snapshot.cluster_id)
+            .map_err(|_| SnapshotError::InvalidRecord("cluster id"))?;
+        let settings = snapshot.settings.clone().unwrap_or_default();
+        let ttls = check_settings(&settings).map_err(wrong("settings record"))?;
+        let log_key = snapshot.log_key.clone().unwrap_or_default();
+        let log_verifier = check_log_key(&log_key, &trust_domain).map_err(wrong("log key"))?;
+        let bundle = TrustDomainBundle::from_authorities(
+            &trust_domain,
+            authorities,
+            &settings,
+            snapshot.epoch,
+            snapshot.bundle_counter,
+        );
+        Ok(Some(Self {
+            trust_domain,
+            cluster_id,
+            epoch: snapshot.epoch,
+            settings,
+            ttls,
+            trust_domain_key: snapshot.trust_domain_key.clone().unwrap_or_default(),
+            log_key,
+            log_verifier,
+            bundle,
+            format: snapshot.version,
+        }))
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.trust_domain = self.trust_domain.as_str().to_owned();
+        snapshot.cluster_id = self.cluster_id.to_vec();
+        snapshot.epoch = self.epoch;
+        snapshot.settings = Some(self.settings.clone());
+        snapshot.trust_domain_key = Some(self.trust_domain_key.clone());
+        snapshot.log_key = Some(self.log_key.clone());
+        snapshot.bundle_counter = self.bundle.change_count();
+    }
+
+    pub(crate) fn format(&self) -> u32 {
+        self.format
+    }
+
+    /// Moves to a newer format, and returns the previous one.
+    pub(crate) fn raise_format(&mut self, format: u32) -> Decision<u32> {
+        if format <= self.format {
+            return Err(CommandRefusal::has_format(self.format));
+        }
+        Ok(std::mem::replace(&mut self.format, format))
+    }
+
+    pub(crate) fn bundle(&self) -> &TrustDomainBundle {
+        &self.bundle
+    }
+
+    /// Builds the successor of the current bundle.
+    pub(crate) fn next_bundle(&self, authorities: &Authorities) -> TrustDomainBundle {
+        TrustDomainBundle::from_authorities(
+            &self.trust_domain,
+            authorities,
+            &self.settings,
+            self.epoch,
+            self.bundle.change_count().saturating_add(1),
+        )
+    }
+
+    pub(crate) fn publish_bundle(&mut self, bundle: TrustDomainBundle) {
+        self.bundle = bundle;
+    }
+
+    pub(super) fn begin_epoch(&mut self, epoch: u64, log_key: LogKey, log_verifier: NoteVerifier) {
+        self.epoch = epoch;
+        self.log_key = log_key;
+        self.log_verifier = log_verifier;
+    }
+
+    pub(super) fn swap_trust_domain_key(&mut self, other: &mut TrustDomainKey) {
+        std::mem::swap(&mut self.trust_domain_key, other);
+    }
 }
 
 /// Returns true if the change removes or replaces the provider, so that its users' identifiers no longer apply.
@@ -71,7 +162,7 @@ fn is_other_provider(old: &Provider, new: Option<&Provider>) -> bool {
 }
 
 impl State {
-    pub(crate) fn initialize_cluster(
+    fn initialize_cluster(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &InitializeCluster,
@@ -94,8 +185,7 @@ impl State {
         }
         let subject = cluster.trust_domain.as_str().to_owned();
         self.cluster = Some(cluster);
-        self.servers.reserve_id(server.node_id);
-        self.servers.by_id.insert(server.node_id, server);
+        self.servers.add_founder(server);
         for record in &body.vault_records {
             self.vault.put_record(record.clone());
         }
@@ -110,7 +200,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn change_settings(
+    fn change_settings(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ChangeSettings,
@@ -130,7 +220,8 @@ impl State {
         }
         if let Some(provider) = &settings.provider {
             self.check_format(FORMAT_GRANTS)?;
-            self.check_provider_is_not_token_issuer(provider)?;
+            self.token_exchanges
+                .check_provider_is_not_token_issuer(provider)?;
         }
         if settings.jwt_key() != JwtKey::ShortLived {
             self.check_format(FORMAT_RELEASE_0_3)?;
@@ -146,7 +237,7 @@ impl State {
         {
             // The new provider uses different subjects for the same users, so end existing sessions to prevent one user
             // from acting as two operators.
-            self.end_sso_sessions(context.now);
+            self.operators.end_sso_sessions(context.now);
             self.approvals.void_all_requests(context.now);
         }
         if let Some(cluster) = &mut self.cluster {
@@ -197,6 +288,20 @@ impl State {
 
     pub(crate) fn require_ttl_policy(&self) -> Decision<&TtlPolicy> {
         self.ttl_policy().ok_or_else(not_initialized_refusal)
+    }
+
+    pub(super) fn renumber_bundle(&mut self, context: &mut ApplyContext<'_>) {
+        let Some(cluster) = &mut self.cluster else {
+            return;
+        };
+        cluster.bundle = TrustDomainBundle::from_authorities(
+            &cluster.trust_domain,
+            &self.authorities,
+            &cluster.settings,
+            cluster.epoch,
+            1,
+        );
+        context.emit(Event::BundleChanged);
     }
 }
 

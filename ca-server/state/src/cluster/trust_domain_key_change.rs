@@ -12,7 +12,9 @@ use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{
     CommandResult, ConfirmTrustDomainKey, Refusal, RemoveServer, ReplaceTrustDomainKey,
 };
-use mintmark_proto::mintmark::state::v1::{AttestedNode, KeyChange, Server, TrustDomainKey};
+use mintmark_proto::mintmark::state::v1::{
+    AttestedNode, KeyChange, Server, Snapshot, TrustDomainKey,
+};
 
 use crate::State;
 use crate::cluster::data_key::next_data_key_step;
@@ -32,22 +34,44 @@ const SUBJECT: &str = "trust-domain-key";
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct TrustDomainKeyStatus {
     /// The rotation in progress.
-    pub(crate) change: Option<KeyChange>,
+    change: Option<KeyChange>,
     /// Whether the current key may be compromised.
-    pub(crate) may_be_exposed: bool,
+    may_be_exposed: bool,
+}
+
+impl TrustDomainKeyStatus {
+    pub(crate) fn decode(snapshot: &Snapshot) -> Self {
+        Self {
+            change: snapshot.key_change.clone(),
+            may_be_exposed: snapshot.trust_domain_key_known_outside,
+        }
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.key_change = self.change.clone();
+        snapshot.trust_domain_key_known_outside = self.may_be_exposed;
+    }
+
+    pub(crate) fn may_be_exposed(&self) -> bool {
+        self.may_be_exposed
+    }
+
+    pub(super) fn mark_exposed(&mut self) {
+        self.may_be_exposed = true;
+    }
 }
 
 impl State {
     /// Records that the keys of a removed or leaving server may be compromised.
-    pub(crate) fn record_server_compromise(
+    pub(super) fn record_server_compromise(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RemoveServer,
     ) -> Decision<CommandResult> {
         let id = body.node_id;
-        if let Some(server) = self.servers.by_id.get_mut(&id) {
-            server.compromised = true;
-        } else if id < self.servers.next_id {
+        if self.server(id).is_some() {
+            self.servers.mark_compromised(id);
+        } else if id < self.next_server_id() {
             self.keys.may_be_exposed = true;
         } else {
             return Err(CommandRefusal::no_server(id));
@@ -59,7 +83,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn replace_trust_domain_key(
+    fn replace_trust_domain_key(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ReplaceTrustDomainKey,
@@ -107,7 +131,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn confirm_trust_domain_key(
+    fn confirm_trust_domain_key(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ConfirmTrustDomainKey,
@@ -128,7 +152,7 @@ impl State {
     }
 
     /// Advances the rotation once all servers have confirmed the current phase.
-    pub(crate) fn advance_trust_domain_key_change(&mut self, context: &mut ApplyContext<'_>) {
+    pub(super) fn advance_trust_domain_key_change(&mut self, context: &mut ApplyContext<'_>) {
         let Some(mut change) = self.keys.change.clone() else {
             return;
         };
@@ -145,12 +169,11 @@ impl State {
         }
         // Every server trusts both keys, so they can switch to the new certificates.
         for shown in std::mem::take(&mut change.certificates) {
-            if let Some(server) = self.servers.by_id.get_mut(&shown.node_id) {
-                server.peer_certificate = shown.certificate;
-            }
+            self.servers
+                .replace_peer_certificate(shown.node_id, shown.certificate);
         }
         if let (Some(cluster), Some(other)) = (&mut self.cluster, &mut change.other) {
-            std::mem::swap(&mut cluster.trust_domain_key, other);
+            cluster.swap_trust_domain_key(other);
         }
         change.switched = true;
         change.done_by.clear();
@@ -161,7 +184,7 @@ impl State {
     }
 
     /// Abandons the rotation when an epoch starts with a single server, which trusts only one key.
-    pub(crate) fn abandon_trust_domain_key_change(&mut self) {
+    pub(super) fn abandon_trust_domain_key_change(&mut self) {
         if let Some(change) = self.keys.change.take() {
             let other = change.other.unwrap_or_default();
             self.vault.remove_record(&other.vault_record);

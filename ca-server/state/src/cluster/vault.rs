@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, PutVaultRecord, Refusal, WrapDataKey};
-use mintmark_proto::mintmark::state::v1::{VaultRecord, WrappedDataKey};
+use mintmark_proto::mintmark::state::v1::{Snapshot, VaultRecord, WrappedDataKey};
 
 use crate::State;
 use crate::core::after_restore::AfterRestore;
@@ -33,7 +33,7 @@ pub(crate) struct SealedVault {
     records: BTreeMap<String, VaultRecord>,
     wrapped_keys: BTreeMap<(u64, u32), WrappedDataKey>,
     /// The newest data key version held by any server at the time it left the cluster.
-    pub(crate) exposed_data_key_version: u32,
+    exposed_data_key_version: u32,
 }
 
 impl SealedVault {
@@ -45,14 +45,11 @@ impl SealedVault {
         self.records.values()
     }
 
-    pub(crate) fn all_wrapped_keys(&self) -> impl Iterator<Item = &WrappedDataKey> {
+    pub(super) fn all_wrapped_keys(&self) -> impl Iterator<Item = &WrappedDataKey> {
         self.wrapped_keys.values()
     }
 
-    pub(crate) fn wrapped_keys_for(
-        &self,
-        node_id: u64,
-    ) -> impl DoubleEndedIterator<Item = &WrappedDataKey> {
+    fn wrapped_keys_for(&self, node_id: u64) -> impl DoubleEndedIterator<Item = &WrappedDataKey> {
         self.wrapped_keys
             .range((node_id, 0)..=(node_id, u32::MAX))
             .map(|(_, key)| key)
@@ -66,7 +63,7 @@ impl SealedVault {
         self.records.remove(name).is_some()
     }
 
-    pub(crate) fn put_wrapped_key(&mut self, key: WrappedDataKey) {
+    pub(super) fn put_wrapped_key(&mut self, key: WrappedDataKey) {
         let node_id = key.node_id;
         self.wrapped_keys.insert((node_id, key.version), key);
         while self.wrapped_keys_for(node_id).count() > WRAPPED_KEYS_PER_SERVER_MAX {
@@ -77,19 +74,48 @@ impl SealedVault {
         }
     }
 
-    pub(crate) fn drop_wrapped_keys_before(&mut self, version: u32) {
+    pub(super) fn drop_wrapped_keys_before(&mut self, version: u32) {
         self.wrapped_keys.retain(|(_, own), _| *own >= version);
     }
 
-    pub(crate) fn remove_wrapped_keys(&mut self, node_id: u64) -> bool {
+    pub(super) fn remove_wrapped_keys(&mut self, node_id: u64) -> bool {
         let before = self.wrapped_keys.len();
         self.wrapped_keys.retain(|(node, _), _| *node != node_id);
         self.wrapped_keys.len() != before
     }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Self {
+        let mut decoded = Self {
+            exposed_data_key_version: snapshot.data_key_known_outside,
+            ..Self::default()
+        };
+        for record in &snapshot.vault_records {
+            decoded.put_record(record.clone());
+        }
+        for key in &snapshot.wrapped_data_keys {
+            decoded.put_wrapped_key(key.clone());
+        }
+        decoded
+    }
+
+    pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
+        snapshot.vault_records = self.records().cloned().collect();
+        snapshot.wrapped_data_keys = self.all_wrapped_keys().cloned().collect();
+        snapshot.data_key_known_outside = self.exposed_data_key_version;
+    }
+
+    pub(super) fn exposed_data_key_version(&self) -> u32 {
+        self.exposed_data_key_version
+    }
+
+    /// Records that a party outside the cluster may have the data keys up to this version.
+    pub(super) fn mark_exposed(&mut self, version: u32) {
+        self.exposed_data_key_version = self.exposed_data_key_version.max(version);
+    }
 }
 
 impl State {
-    pub(crate) fn wrap_data_key(
+    fn wrap_data_key(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &WrapDataKey,
@@ -110,7 +136,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn put_vault_record(
+    fn put_vault_record(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PutVaultRecord,

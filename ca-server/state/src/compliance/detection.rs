@@ -32,7 +32,7 @@ pub const FINDINGS_MAX: usize = 100;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DetectionProgress {
     /// The first leaf that the rules have not processed yet.
-    pub(crate) next_leaf: u64,
+    next_leaf: u64,
     withheld: Vec<WithheldAccess>,
 }
 
@@ -98,16 +98,21 @@ impl DetectionProgress {
     pub(crate) fn prune(&mut self, now: Timestamp) {
         self.withheld.retain(|one| now < one.until());
     }
+
+    /// Excludes the audit events before this index from detection.
+    pub(crate) fn start_at(&mut self, leaf_index: u64) {
+        self.next_leaf = leaf_index;
+    }
 }
 
 impl State {
-    pub(crate) fn record_findings(
+    fn record_findings(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordFindings,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
-        let (seen, size) = (self.detection.next_leaf, self.audit.frontier.size());
+        let (seen, size) = (self.detection.next_leaf, self.audit_size());
         if body.findings.len() > FINDINGS_MAX || body.next_leaf <= seen || body.next_leaf > size {
             // Either another leader has already recorded these findings, or this leader read leaves that were never
             // committed.
@@ -126,7 +131,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn withhold_access(
+    fn withhold_access(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &WithholdAccess,
@@ -143,10 +148,9 @@ impl State {
         if is_rule && lately >= LOCKOUTS_MAX {
             return Err(CommandRefusal::withheld_often(LOCKOUTS_MAX));
         }
-        let Some(operator) = self.operators.get_mut(&id) else {
+        if !self.operators.end_session(&id, now) {
             return Err(CommandRefusal::no_operator(id));
-        };
-        operator.session_until = operator.session_until.min(now);
+        }
         self.void_requests_of(&id, now);
         self.detection.withheld.push(WithheldAccess {
             operator: id,

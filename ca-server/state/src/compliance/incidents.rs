@@ -81,7 +81,7 @@ impl State {
         self.format_version() >= FORMAT_DUTIES_AFTER_CLOSING
     }
 
-    pub(crate) fn open_incident(
+    fn open_incident(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &OpenIncident,
@@ -117,7 +117,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn change_incident(
+    fn change_incident(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ChangeIncident,

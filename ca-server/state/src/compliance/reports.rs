@@ -19,7 +19,7 @@ use crate::core::refusals::{CommandRefusal, Decision};
 const KIND_MAX: usize = 32;
 
 impl State {
-    pub(crate) fn record_report(
+    fn record_report(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordReport,

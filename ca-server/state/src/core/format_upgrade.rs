@@ -7,6 +7,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, RaiseFormat};
 
 use crate::State;
 use crate::audit::changes::{Fields, created};
+use crate::cluster::settings::ClusterRecord;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
@@ -21,7 +22,7 @@ impl State {
     pub fn format_version(&self) -> u32 {
         self.cluster
             .as_ref()
-            .map_or(FORMAT_FIRST, |cluster| cluster.format)
+            .map_or(FORMAT_FIRST, ClusterRecord::format)
     }
 
     /// Refuses a feature that the cluster's format does not support yet.
@@ -35,23 +36,20 @@ impl State {
         ))
     }
 
-    pub(crate) fn raise_format(
+    fn raise_format(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RaiseFormat,
     ) -> Decision<CommandResult> {
         let cluster = self.cluster.as_mut().ok_or_else(not_initialized_refusal)?;
-        if body.format <= cluster.format {
-            return Err(CommandRefusal::has_format(cluster.format));
-        }
-        let before = std::mem::replace(&mut cluster.format, body.format);
+        let before = cluster.raise_format(body.format)?;
         if before < FORMAT_PENDING_AGENTS && body.format >= FORMAT_PENDING_AGENTS {
             self.hide_all_join_tokens(context);
         }
         if before < FORMAT_RELEASE_0_3 && body.format >= FORMAT_RELEASE_0_3 {
             self.start_recording_evictions(context.now);
             self.announce_cluster_trust(context);
-            self.detection.next_leaf = self.audit.frontier.size();
+            self.detection.start_at(self.audit_size());
         }
         if before < FORMAT_GUARDS && body.format >= FORMAT_GUARDS {
             self.bind_delegations_to_entries(context.now);

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, Refusal};
-use mintmark_proto::mintmark::state::v1::IdempotencyRecord;
+use mintmark_proto::mintmark::state::v1::{IdempotencyRecord, Snapshot};
 use prost::Message as _;
 
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 
 /// How long a result is kept.
 pub const RESULT_RETENTION: Duration = Duration::from_secs(24 * 3_600);
@@ -90,7 +91,7 @@ impl RememberedResults {
     }
 
     /// Drops results that have expired at `now`.
-    pub(crate) fn prune(&mut self, now: Timestamp) {
+    pub(super) fn prune(&mut self, now: Timestamp) {
         while let Some((at, key)) = self.by_expiry.first().copied() {
             if at > now.unix_millis() {
                 break;
@@ -109,7 +110,7 @@ impl RememberedResults {
     }
 
     /// Restores a record from [`RememberedResults::records`]. Returns false if it is malformed.
-    pub(crate) fn insert_record(&mut self, record: &IdempotencyRecord) -> bool {
+    fn insert_record(&mut self, record: &IdempotencyRecord) -> bool {
         let key = IdempotencyKey::try_from(&*record.key);
         let request = <[u8; 32]>::try_from(&*record.request_sha256);
         let (Ok(key), Ok(request_sha256)) = (key, request) else {
@@ -139,5 +140,15 @@ impl RememberedResults {
             self.bytes = self.bytes.saturating_sub(record.result.len());
             self.by_expiry.remove(&(record.expires_at_ms, *key));
         }
+    }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self::default();
+        for record in &snapshot.idempotency {
+            if !decoded.insert_record(record) {
+                return Err(SnapshotError::InvalidRecord("idempotency record"));
+            }
+        }
+        Ok(decoded)
     }
 }

@@ -28,10 +28,10 @@ impl State {
             evictions.prune(context.now);
         }
         self.prune_grants(context);
-        self.prune_operators(context.now);
+        self.operators.prune(context.now);
         self.prune_delegations(context.now);
         self.prune_tokens_of_former_operators(context.now);
-        self.prune_api_keys(context.now);
+        self.api_keys.prune(context.now);
         self.prune_authenticators();
         self.prune_bundle_pollers(context.now);
         self.prune_operator_names();

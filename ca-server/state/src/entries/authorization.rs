@@ -18,6 +18,7 @@ use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 
 use crate::State;
+use crate::entries::RegistrationEntries;
 
 /// Maximum number of steps from an agent to an entry. Deeper nesting indicates a misconfiguration, and the limit bounds
 /// the cost of cycles and long chains.
@@ -107,7 +108,7 @@ impl State {
             let leads = live_at.is_none_or(|live_at| alias.is_live(live_at));
             leads && alias.parent_id.is_server() && alias.matches(node_selectors)
         };
-        self.walk_up(&entry.parent_id, live_at, |parent| {
+        self.entries.walk_up(&entry.parent_id, live_at, |parent| {
             parent == agent || self.entries.with_spiffe_id(parent).any(covers)
         })
     }
@@ -126,7 +127,7 @@ impl State {
             agents.extend(self.nodes.with_selectors(selectors).cloned());
             return agents;
         }
-        self.walk_up(parent, None, |parent| {
+        self.entries.walk_up(parent, None, |parent| {
             if self.nodes.get(parent).is_some() {
                 agents.insert(parent.clone());
             }
@@ -166,7 +167,9 @@ impl State {
             .flat_map(|first| self.entries.aliases_by_first_selector(first))
             .filter(|alias| alias.matches(selectors))
     }
+}
 
+impl RegistrationEntries {
     /// Visits a parent ID and its ancestors once each, nearest first, until `visit` returns true. Returns true if it
     /// stopped early. If a time is given, only entries that are live at that time are followed.
     fn walk_up(
@@ -183,7 +186,7 @@ impl State {
         let mut level = vec![from.clone()];
         for _ in 1..ENTRY_DEPTH_MAX {
             let mut next = Vec::new();
-            let above = level.iter().flat_map(|id| self.entries.with_spiffe_id(id));
+            let above = level.iter().flat_map(|id| self.with_spiffe_id(id));
             for entry in above.filter(|entry| at.is_none_or(|at| entry.is_live(at))) {
                 if !entry.parent_id.is_server() && seen.insert(entry.parent_id.clone()) {
                     next.push(entry.parent_id.clone());

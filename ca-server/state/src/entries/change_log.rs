@@ -135,7 +135,7 @@ impl ChangeLog {
     }
 
     /// Returns the changes with this key, starting at number `first`, oldest first.
-    pub(crate) fn with_key(
+    pub(super) fn with_key(
         &self,
         key: ChangeKey,
         first: u64,
@@ -164,7 +164,7 @@ impl State {
     }
 
     /// Call after the entry was stored or removed.
-    pub(crate) fn log_entry_change(
+    pub(super) fn log_entry_change(
         &mut self,
         id: &EntryId,
         before: Option<Arc<RegistrationEntry>>,

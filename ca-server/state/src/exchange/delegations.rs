@@ -146,10 +146,23 @@ impl Delegations {
         }
         Some(all)
     }
+
+    /// Removes an entry from all delegations, and deletes any delegation that has no entries left.
+    pub(crate) fn unbind_delegations(&mut self, entry: &EntryId) {
+        let people: Vec<_> = self.by_entry.get(entry).copied().collect();
+        for id in people {
+            for mut one in self.take(&id) {
+                one.entry_ids.remove(entry);
+                if !one.entry_ids.is_empty() {
+                    self.push(id, one);
+                }
+            }
+        }
+    }
 }
 
 impl State {
-    pub(crate) fn create_delegation(
+    fn create_delegation(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &CreateDelegation,
@@ -280,19 +293,6 @@ impl State {
         self.end_delegations_without_role(now);
     }
 
-    /// Removes an entry from all delegations, and deletes any delegation that has no entries left.
-    pub(crate) fn unbind_delegations(&mut self, entry: &EntryId) {
-        let people: Vec<_> = self.delegations.by_entry.get(entry).copied().collect();
-        for id in people {
-            for mut one in self.delegations.take(&id) {
-                one.entry_ids.remove(entry);
-                if !one.entry_ids.is_empty() {
-                    self.delegations.push(id, one);
-                }
-            }
-        }
-    }
-
     /// Removes delegations that are no longer covered by any of the user's roles, so that granting a role later does
     /// not revive them.
     pub(crate) fn end_delegations_without_role(&mut self, now: Timestamp) {
@@ -317,7 +317,7 @@ impl State {
         roles.scopes_for(Permission::RegisterTemporarily)
     }
 
-    pub(crate) fn end_delegation(
+    fn end_delegation(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &EndDelegation,

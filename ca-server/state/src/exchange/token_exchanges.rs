@@ -112,6 +112,20 @@ impl TokenExchanges {
         }
         Some(exchanges)
     }
+
+    /// Rejects an identity provider whose sign-in tokens would also be accepted as workload tokens.
+    pub(crate) fn check_provider_is_not_token_issuer(&self, provider: &Provider) -> Decision<()> {
+        let mut issuers = self.issuers.values();
+        match issuers.find(|issuer| is_for_sign_ins(issuer, provider)) {
+            Some(issuer) => Err(CommandRefusal::client_of_programs(&issuer.name)),
+            None => Ok(()),
+        }
+    }
+
+    fn require_token_issuer(&self, name: &str) -> Decision<&TokenIssuer> {
+        let issuer = self.issuers.get(name);
+        issuer.ok_or_else(|| CommandRefusal::no_token_issuer(name))
+    }
 }
 
 pub(crate) fn token_issuer_leaf_subject(name: &str) -> String {
@@ -119,7 +133,7 @@ pub(crate) fn token_issuer_leaf_subject(name: &str) -> String {
 }
 
 impl State {
-    pub(crate) fn put_token_issuer(
+    fn put_token_issuer(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PutTokenIssuer,
@@ -159,7 +173,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn remove_token_issuer(
+    fn remove_token_issuer(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RemoveTokenIssuer,
@@ -176,22 +190,13 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Rejects an identity provider whose sign-in tokens would also be accepted as workload tokens.
-    pub(crate) fn check_provider_is_not_token_issuer(&self, provider: &Provider) -> Decision<()> {
-        let mut issuers = self.token_exchanges.issuers.values();
-        match issuers.find(|issuer| is_for_sign_ins(issuer, provider)) {
-            Some(issuer) => Err(CommandRefusal::client_of_programs(&issuer.name)),
-            None => Ok(()),
-        }
-    }
-
     /// Rejects an entry under a token issuer unless its selectors are valid and identify the token's owner.
     pub(crate) fn check_token_exchange_entry(&self, entry: &RegistrationEntry) -> Decision<()> {
         let issuer = entry.parent_id.token_issuer();
         let Some(name) = issuer.filter(|_| self.format_version() >= FORMAT_RELEASE_0_3) else {
             return Ok(());
         };
-        let issuer = self.require_token_issuer(name)?;
+        let issuer = self.token_exchanges.require_token_issuer(name)?;
         let checked = issuer
             .platform
             .check_entry(&entry.selectors, self.claim_rules());
@@ -214,12 +219,7 @@ impl State {
         }
     }
 
-    fn require_token_issuer(&self, name: &str) -> Decision<&TokenIssuer> {
-        let issuer = self.token_exchanges.issuers.get(name);
-        issuer.ok_or_else(|| CommandRefusal::no_token_issuer(name))
-    }
-
-    pub(crate) fn exchange_token(
+    fn exchange_token(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ExchangeToken,
@@ -244,8 +244,8 @@ impl State {
         now: Timestamp,
     ) -> Decision<Option<SpentToken>> {
         self.check_format(FORMAT_RELEASE_0_3)?;
-        self.check_issuance_not_held()?;
-        let issuer = self.require_token_issuer(&body.issuer)?;
+        self.epochs.check_issuance_not_held()?;
+        let issuer = self.token_exchanges.require_token_issuer(&body.issuer)?;
         let sha256 = parse_sha256("token_sha256", &body.token_sha256)?;
         let key_sha256 = parse_sha256("key_sha256", &body.key_sha256)?;
         if let Some(known) = self.token_exchanges.spent.get(&sha256) {
@@ -294,7 +294,7 @@ impl State {
                 "the token's lifetime must not exceed one day",
             ));
         }
-        let began = self.epochs.rebirth.as_ref().map(|one| one.began_at_ms);
+        let began = self.epoch_start().map(|one| one.began_at_ms);
         let began = began.map(Timestamp::from_unix_millis);
         if began.is_some_and(|began| issued <= began.saturating_add(ID_TOKEN_LEEWAY)) {
             return Err(CommandRefusal::token_before_restore());
@@ -331,7 +331,8 @@ impl State {
         let token = token.filter(|token| now < token.at.saturating_add(EXCHANGE_WINDOW));
         let token = token.ok_or_else(CommandRefusal::token_spent)?;
         let entry = self.entry_at_revision(token.entry_id.as_str(), token.entry_revision, now)?;
-        self.require_token_issuer(entry.parent_id.token_issuer().unwrap_or_default())?;
+        self.token_exchanges
+            .require_token_issuer(entry.parent_id.token_issuer().unwrap_or_default())?;
         if intent.kind() == Kind::X509 && intent.spki_sha256 != token.key_sha256 {
             let detail = "the token was exchanged for a different key";
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));

@@ -121,13 +121,13 @@ impl Approvals {
     }
 
     /// Records a grant update that changes its holders or role, or revives it.
-    pub(crate) fn record_grant_change(&mut self, old: &Grant, new: &Grant, now: Timestamp) {
+    pub(super) fn record_grant_change(&mut self, old: &Grant, new: &Grant, now: Timestamp) {
         if !old.is_live(now) || (&old.who, old.role) != (&new.who, new.role) {
             self.new_holders.insert(new.id, now);
         }
     }
 
-    pub(crate) fn forget_grant(&mut self, id: &GrantId) {
+    pub(super) fn forget_grant(&mut self, id: &GrantId) {
         self.new_holders.remove(id);
     }
 
@@ -249,7 +249,7 @@ impl State {
         }
     }
 
-    pub(crate) fn change_approval_rule(
+    fn change_approval_rule(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ChangeApprovalRule,

@@ -19,6 +19,7 @@ use mintmark_proto::mintmark::raft::v1::{
     CommandResult, ConfirmGrant, EnableGovernance, EndGrant, PutGrant,
 };
 use mintmark_proto::mintmark::state::v1 as wire;
+use mintmark_proto::mintmark::state::v1::Snapshot;
 
 use crate::State;
 use crate::audit::changes::diff;
@@ -28,6 +29,7 @@ use crate::core::event::Event;
 use crate::core::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 
 /// Maximum number of grants per cluster.
 pub const GRANTS_MAX: usize = 10_000;
@@ -42,7 +44,7 @@ pub(crate) struct Grants {
     /// selectors.
     by_first: SortedMultimap<Selector, GrantId>,
     /// When governance was enabled.
-    pub(crate) governance_enabled_at: Option<Timestamp>,
+    governance_enabled_at: Option<Timestamp>,
 }
 
 impl Grants {
@@ -55,7 +57,7 @@ impl Grants {
     }
 
     /// Returns the live grants of a caller with these selectors.
-    pub(crate) fn held_by(
+    pub(super) fn held_by(
         &self,
         caller_selectors: &Selectors,
         now: Timestamp,
@@ -69,7 +71,7 @@ impl Grants {
     }
 
     /// Returns the grants that match these selectors, including those that are overdue or not pruned yet.
-    pub(crate) fn matching(&self, caller_selectors: &Selectors) -> Vec<&Grant> {
+    pub(super) fn matching(&self, caller_selectors: &Selectors) -> Vec<&Grant> {
         let firsts = caller_selectors.iter();
         let ids = firsts.flat_map(|first| self.by_first.get(first));
         let grants = ids.filter_map(|id| self.by_id.get(id));
@@ -79,7 +81,7 @@ impl Grants {
     }
 
     /// Stores a grant and returns the previous grant, if any.
-    pub(crate) fn put(&mut self, grant: Grant) -> Option<Grant> {
+    fn put(&mut self, grant: Grant) -> Option<Grant> {
         let old = self.remove(&grant.id);
         if let Some(first) = grant.who.first() {
             self.by_first.insert(first, &grant.id);
@@ -103,10 +105,33 @@ impl Grants {
         let mut others = self.iter().filter(|one| one.id != grant.id);
         admits(grant) && !others.any(|one| admits(one) && one.outlasts(grant))
     }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self {
+            governance_enabled_at: (snapshot.governed_since_ms != 0)
+                .then(|| Timestamp::from_unix_millis(snapshot.governed_since_ms)),
+            ..Self::default()
+        };
+        for wire in &snapshot.grants {
+            let grant = Grant::try_from(wire).map_err(|_| SnapshotError::InvalidRecord("grant"))?;
+            let checked = grant.validate();
+            checked.map_err(|_| SnapshotError::InvalidRecord("grant"))?;
+            decoded.put(grant);
+        }
+        Ok(decoded)
+    }
+
+    /// Refuses to remove the last admin grant, except through the admin socket.
+    fn check_admins_left(&self, context: &ApplyContext<'_>, grant: &Grant) -> Decision<()> {
+        if context.actor.kind() == Kind::Local || !self.is_last_admin(grant, context.now) {
+            return Ok(());
+        }
+        Err(CommandRefusal::last_admin())
+    }
 }
 
 impl State {
-    pub(crate) fn enable_governance(
+    fn enable_governance(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &EnableGovernance,
@@ -127,7 +152,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn put_grant(
+    fn put_grant(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PutGrant,
@@ -142,7 +167,7 @@ impl State {
             grant.role == OperatorRole::Admin && grant.who == old.who && grant.outlasts(old)
         };
         if let Some(old) = old.filter(|old| !keeps(old)) {
-            self.check_admins_left(context, old)?;
+            self.grants.check_admins_left(context, old)?;
         }
         grant.created_at = old.map_or(context.now, |old| old.created_at);
         if let Some(old) = old.filter(|_| self.format_version() >= FORMAT_RELEASE_0_3) {
@@ -156,7 +181,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn end_grant(
+    fn end_grant(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &EndGrant,
@@ -167,14 +192,14 @@ impl State {
         let Some(grant) = self.grants.get(&id) else {
             return Err(CommandRefusal::no_grant(id));
         };
-        self.check_admins_left(context, grant)?;
+        self.grants.check_admins_left(context, grant)?;
         self.drop_grant(context, &id, "");
         self.end_delegations_without_role(context.now);
         Ok(CommandResult::default())
     }
 
     /// Confirms a reviewed grant until its next review. A grant that was revoked concurrently is not restored.
-    pub(crate) fn confirm_grant(
+    fn confirm_grant(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ConfirmGrant,
@@ -194,7 +219,7 @@ impl State {
             return Err(CommandRefusal::invalid("the next review must be after now"));
         }
         if !new.outlasts(old) {
-            self.check_admins_left(context, old)?;
+            self.grants.check_admins_left(context, old)?;
         }
         self.approvals.record_grant_change(old, &new, context.now);
         self.store_grant(context, action, new);
@@ -235,14 +260,6 @@ impl State {
             ));
         }
         Ok(grant)
-    }
-
-    /// Refuses to remove the last admin grant, except through the admin socket.
-    fn check_admins_left(&self, context: &ApplyContext<'_>, grant: &Grant) -> Decision<()> {
-        if context.actor.kind() == Kind::Local || !self.grants.is_last_admin(grant, context.now) {
-            return Ok(());
-        }
-        Err(CommandRefusal::last_admin())
     }
 
     fn store_grant(&mut self, context: &mut ApplyContext<'_>, action: &str, grant: Grant) {

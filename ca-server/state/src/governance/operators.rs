@@ -14,11 +14,13 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, PutOperator, SetOperatorState};
+use mintmark_proto::mintmark::state::v1::Snapshot;
 
 use crate::State;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::core::snapshot::SnapshotError;
 
 /// Maximum number of stored operators.
 pub const OPERATORS_MAX: usize = 100_000;
@@ -26,16 +28,73 @@ pub const OPERATORS_MAX: usize = 100_000;
 /// Operators are removed after this long without a session, unless they are suspended.
 const INACTIVE_OPERATOR_RETENTION: Duration = Duration::from_hours(90 * 24);
 
-pub(crate) type Operators = BTreeMap<OperatorId, Operator>;
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct Operators(BTreeMap<OperatorId, Operator>);
+
+impl Operators {
+    /// Ends an operator's session. Returns false if the operator is unknown.
+    pub(crate) fn end_session(&mut self, id: &OperatorId, now: Timestamp) -> bool {
+        let Some(operator) = self.0.get_mut(id) else {
+            return false;
+        };
+        operator.session_until = operator.session_until.min(now);
+        true
+    }
+
+    pub(crate) fn get(&self, id: &OperatorId) -> Option<&Operator> {
+        self.0.get(id)
+    }
+
+    pub(super) fn remove(&mut self, id: &OperatorId) {
+        self.0.remove(id);
+    }
+
+    pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
+        let mut decoded = Self::default();
+        for wire in &snapshot.operators {
+            let operator =
+                Operator::try_from(wire).map_err(|_| SnapshotError::InvalidRecord("operator"))?;
+            decoded.0.insert(operator.id, operator);
+        }
+        Ok(decoded)
+    }
+
+    /// Ends all sessions, because a restore may have undone revocations.
+    pub(crate) fn end_all_sessions(&mut self, now: Timestamp) {
+        for operator in self.0.values_mut() {
+            operator.session_until = operator.session_until.min(now);
+        }
+    }
+
+    /// Ends the sessions of all users of the identity provider.
+    pub(crate) fn end_sso_sessions(&mut self, now: Timestamp) {
+        let operators = self.0.values_mut();
+        for operator in operators.filter(|one| one.person_selector().is_some()) {
+            operator.session_until = operator.session_until.min(now);
+        }
+    }
+
+    /// Removes operators who have been inactive for a long time. A removed operator who signs in again is treated as
+    /// new.
+    pub(crate) fn prune(&mut self, now: Timestamp) {
+        self.0.retain(|_, operator| {
+            operator.suspended
+                || now
+                    < operator
+                        .session_until
+                        .saturating_add(INACTIVE_OPERATOR_RETENTION)
+        });
+    }
+}
 
 impl State {
-    pub(crate) fn put_operator(
+    fn put_operator(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PutOperator,
     ) -> Decision<CommandResult> {
         let mut operator = self.check_sign_in(body, context.now)?;
-        let old = self.operators.get(&operator.id);
+        let old = self.operators.0.get(&operator.id);
         if let Some(old) = old
             .filter(|old| old.session_key_sha256.is_none() && operator.session_key_sha256.is_none())
             && self.format_version() >= FORMAT_RELEASE_0_3
@@ -50,7 +109,7 @@ impl State {
         };
         let subject = operator_leaf_subject(&operator.id.to_string());
         let id = operator.id;
-        self.operators.insert(id, operator);
+        self.operators.0.insert(id, operator);
         self.end_own_delegations_without_role(&id, context.now);
         self.append_leaf(context, leaf_with_subject(context, action, subject));
         Ok(CommandResult::default())
@@ -67,7 +126,7 @@ impl State {
             suspended: false,
             ..operator
         };
-        let old = self.operators.get(&operator.id);
+        let old = self.operators.0.get(&operator.id);
         if old.is_some_and(|old| old.suspended) {
             return Err(CommandRefusal::operator_suspended());
         }
@@ -82,7 +141,7 @@ impl State {
             return Err(CommandRefusal::invalid("the session is not one of now"));
         }
         self.check_session_renewal(&operator)?;
-        self.check_api_key_use(&operator, now)?;
+        self.api_keys.check_api_key_use(&operator, now)?;
         let id = SpiffeId::operator_id(self.require_trust_domain()?, &operator.id);
         // An entry may predate the reservation of that path.
         if self.entries.with_spiffe_id(&id).next().is_some() {
@@ -94,17 +153,17 @@ impl State {
         }
         if let (None, Some(person)) = (old, operator.person_selector()) {
             let is_known = |one: &Operator| one.selectors.contains(person);
-            if self.operators.values().any(is_known) {
+            if self.operators.0.values().any(is_known) {
                 return Err(CommandRefusal::person_is_operator());
             }
         }
-        if old.is_none() && self.operators.len() >= OPERATORS_MAX {
+        if old.is_none() && self.operators.0.len() >= OPERATORS_MAX {
             return Err(CommandRefusal::operators_full(OPERATORS_MAX));
         }
         Ok(operator)
     }
 
-    pub(crate) fn set_operator_state(
+    fn set_operator_state(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &SetOperatorState,
@@ -112,7 +171,7 @@ impl State {
         self.check_governance_enabled()?;
         let id = body.id.parse::<OperatorId>();
         let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
-        let Some(operator) = self.operators.get_mut(&id) else {
+        let Some(operator) = self.operators.0.get_mut(&id) else {
             return Err(CommandRefusal::no_operator(id));
         };
         operator.suspended = body.suspended;
@@ -129,33 +188,6 @@ impl State {
             leaf_with_subject(context, operator_state_action(body), subject),
         );
         Ok(CommandResult::default())
-    }
-
-    /// Ends all sessions, because a restore may have undone revocations.
-    pub(crate) fn end_all_sessions(&mut self, now: Timestamp) {
-        for operator in self.operators.values_mut() {
-            operator.session_until = operator.session_until.min(now);
-        }
-    }
-
-    /// Ends the sessions of all users of the identity provider.
-    pub(crate) fn end_sso_sessions(&mut self, now: Timestamp) {
-        let operators = self.operators.values_mut();
-        for operator in operators.filter(|one| one.person_selector().is_some()) {
-            operator.session_until = operator.session_until.min(now);
-        }
-    }
-
-    /// Removes operators who have been inactive for a long time. A removed operator who signs in again is treated as
-    /// new.
-    pub(crate) fn prune_operators(&mut self, now: Timestamp) {
-        self.operators.retain(|_, operator| {
-            operator.suspended
-                || now
-                    < operator
-                        .session_until
-                        .saturating_add(INACTIVE_OPERATOR_RETENTION)
-        });
     }
 }
 
@@ -182,11 +214,11 @@ impl State {
     /// Returns the operator with this ID.
     #[must_use]
     pub fn operator(&self, id: &OperatorId) -> Option<&Operator> {
-        self.operators.get(id)
+        self.operators.0.get(id)
     }
 
     /// Iterates over all operators, ordered by ID.
     pub fn operators(&self) -> impl ExactSizeIterator<Item = &Operator> {
-        self.operators.values()
+        self.operators.0.values()
     }
 }

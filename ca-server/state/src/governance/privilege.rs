@@ -118,7 +118,7 @@ impl State {
 
     /// Lazily iterates over the holder's own IDs and then over every step, so that the caller can limit the amount of
     /// work.
-    pub(crate) fn gains_of<'a>(
+    pub(super) fn gains_of<'a>(
         &'a self,
         holder: Holder<'_>,
     ) -> impl Iterator<Item = Gain<'a>> + use<'a> {
@@ -236,7 +236,7 @@ impl State {
         let mut privileges = Vec::new();
         for id in self.own_ids(holder) {
             let is_key = |key: &OperatorId| {
-                matches!(holder, Holder::ApiKey(_)) || self.api_keys.contains_key(key)
+                matches!(holder, Holder::ApiKey(_)) || self.api_key(key).is_some()
             };
             let person = id.operator().and_then(|id| self.operators.get(&id));
             let shown = match (id.operator().filter(is_key), person) {

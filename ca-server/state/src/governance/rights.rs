@@ -63,8 +63,8 @@ impl State {
     }
 
     /// Returns the roles even if the operator is not signed in, so that work in progress can continue.
-    pub(crate) fn roles_ignoring_session(&self, id: &SpiffeId, now: Timestamp) -> ScopedRoles {
-        if self.grants.governance_enabled_at.is_none() || id.is_reserved() {
+    pub(super) fn roles_ignoring_session(&self, id: &SpiffeId, now: Timestamp) -> ScopedRoles {
+        if self.governance_enabled_at().is_none() || id.is_reserved() {
             return ScopedRoles::default();
         }
         let shown: Selectors = match id.operator() {
@@ -152,7 +152,8 @@ impl State {
             ));
         }
         if let Some(existing) = existing {
-            self.check_no_out_of_scope_secret(&context.roles, &existing.id)?;
+            self.secrets
+                .check_no_out_of_scope_secret(&context.roles, &existing.id)?;
         }
         let none = Vec::new();
         let names = existing.map_or(&none, |existing| &existing.dns_names);

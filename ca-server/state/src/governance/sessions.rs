@@ -64,7 +64,7 @@ impl State {
 
     /// Checks that a renewal, which carries its session's start time, does not extend the session. A user's session
     /// also ends when the user signs in again.
-    pub(crate) fn check_session_renewal(&self, operator: &Operator) -> Decision<()> {
+    pub(super) fn check_session_renewal(&self, operator: &Operator) -> Decision<()> {
         let Some(old) = self.operator(&operator.id) else {
             return Ok(());
         };
@@ -91,12 +91,12 @@ impl State {
         let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let key = <[u8; 32]>::try_from(context.actor.key_sha256.as_slice()).ok();
         let ends_for_all = self.format_version() < FORMAT_RELEASE_0_3;
-        let operator = self.operators.get_mut(&id);
+        let operator = self.operator(&id);
         let operator = operator.filter(|operator| operator.is_session_key(key.as_ref()));
         let operator = operator.ok_or_else(CommandRefusal::signed_out)?;
         // Jobs that use the same API key share a session, so one job must not end it for the others.
         if operator.session_key_sha256.is_some() || ends_for_all {
-            operator.session_until = operator.session_until.min(context.now);
+            self.operators.end_session(&id, context.now);
         }
         let leaf = leaf_with_subject(
             context,
@@ -107,7 +107,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn erase_operator_name(
+    fn erase_operator_name(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &EraseOperatorName,
@@ -127,7 +127,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn record_admin_socket_use(
+    fn record_admin_socket_use(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordSocketUse,
@@ -142,7 +142,7 @@ impl State {
     pub(crate) fn prune_operator_names(&mut self) {
         let is_gone = |name: &str| {
             let id = name.strip_prefix(NAME_PREFIX)?.parse().ok()?;
-            Some(!self.operators.contains_key(&id))
+            Some(self.operator(&id).is_none())
         };
         let records = self.vault.records().map(|record| &record.name);
         let gone: Vec<String> = records

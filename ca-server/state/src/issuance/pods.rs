@@ -77,7 +77,7 @@ impl State {
     }
 
     /// Validates an intent for a pod, and returns its entry and the maximum TTL of its SVID.
-    pub(crate) fn check_pod_svid(
+    pub(super) fn check_pod_svid(
         &self,
         now: Timestamp,
         intent: &Intent,

@@ -110,10 +110,10 @@ impl State {
         let spec = body.cluster.clone().unwrap_or_default();
         let cluster = ConnectedCluster::new(spec, context.now.unix_millis())?;
         let known = self.connected_cluster(cluster.name());
-        if known.is_none() && self.kubernetes.len() >= CLUSTERS_MAX {
+        if known.is_none() && self.kubernetes.0.len() >= CLUSTERS_MAX {
             return Err(CommandRefusal::clusters_full(CLUSTERS_MAX));
         }
-        self.kubernetes.insert(cluster.name().to_owned(), cluster);
+        self.kubernetes.0.insert(cluster.name().to_owned(), cluster);
         self.append_leaf(context, body.audit_event(context));
         for agent in active_agents(self, name_of(body)) {
             self.log_agent_reset(&agent);
@@ -129,11 +129,11 @@ impl State {
     ) -> Decision<CommandResult> {
         let deleted = ConnectedCluster::deleted(&body.name, context.now.unix_millis())?;
         let known = self.connected_cluster(&body.name);
-        let is_full = self.kubernetes.len() >= CLUSTERS_MAX;
+        let is_full = self.kubernetes.0.len() >= CLUSTERS_MAX;
         if known.map_or(!body.even_unknown || is_full, ConnectedCluster::is_deleted) {
             return Err(CommandRefusal::no_connected_cluster(&body.name));
         }
-        self.kubernetes.insert(body.name.clone(), deleted);
+        self.kubernetes.0.insert(body.name.clone(), deleted);
         self.append_leaf(context, body.audit_event(context));
         // The records of banned agents are kept, so that reconnecting the cluster does not lift the ban.
         for agent in active_agents(self, &body.name) {

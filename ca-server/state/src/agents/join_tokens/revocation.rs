@@ -20,7 +20,7 @@ use crate::core::refusals::{CommandRefusal, Decision};
 const ACTION: &str = "token.revoke";
 
 impl State {
-    pub(crate) fn revoke_join_token(
+    pub(super) fn revoke_join_token(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RevokeJoinToken,

@@ -45,7 +45,7 @@ impl ReviewedCommand for ChangeWitnesses {
     }
 
     fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
-        let (before, after) = state.witness_settings_around(self);
+        let (before, after) = state.witnesses.witness_settings_around(self);
         let subject = format!("witnesses/{}", witness_mode_name(after.mode()));
         let (before, after) = (witness_fields(&before), witness_fields(&after));
         vec![diff("witnesses.change", subject, Some(before), Some(after))]

@@ -47,7 +47,7 @@ pub(crate) fn authenticator_leaf_subject(id: &str) -> String {
 }
 
 impl State {
-    pub(crate) fn add_authenticator(
+    pub(super) fn add_authenticator(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &AddAuthenticator,
@@ -106,7 +106,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(crate) fn withdraw_authenticator(
+    pub(super) fn withdraw_authenticator(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &WithdrawAuthenticator,

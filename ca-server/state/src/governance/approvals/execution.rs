@@ -27,6 +27,7 @@ use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, UsedAppr
 use crate::core::command::ReplicatedCommand as _;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, Decision, to_stored_result};
+use crate::governance::approvals::Approvals;
 
 /// Maximum backdating of a certificate.
 const BACKDATE_MAX_MS: i64 = 60_000;
@@ -48,7 +49,7 @@ impl State {
             self.append_request_leaf(context, "request.allow", id, |_| {});
             return;
         }
-        let first_leaf_index = self.audit.frontier.size();
+        let first_leaf_index = self.audit_size();
         let mut result = self.perform(context, id, &actor, &action);
         result.first_leaf_index = first_leaf_index;
         result.epoch = self.epoch();
@@ -204,24 +205,6 @@ impl State {
             is_used_up,
         }))
     }
-
-    /// Marks a one-time approval as used after its command succeeds.
-    pub(crate) fn record_approval_used(
-        &mut self,
-        approval: UsedApproval,
-        result: &CommandResult,
-        now: Timestamp,
-    ) {
-        let mut items = result.items.iter();
-        let is_done = result.refusal() == Refusal::Unspecified
-            && items.all(|item| item.refusal() == Refusal::Unspecified);
-        if let Some(request) = self.approvals.requests.get_mut(&approval.request)
-            && is_done
-            && approval.is_used_up
-        {
-            end(request, RequestState::Done, now);
-        }
-    }
 }
 
 pub(super) fn requester(request: &ActionRequest) -> Actor {
@@ -325,4 +308,24 @@ fn is_minted(mint: &MintSvid, intent: &Intent) -> bool {
         && intent.spiffe_id == mint.spiffe_id
         && is_for_key
         && (mint.ttl_seconds == 0 || life_ms <= longest)
+}
+
+impl Approvals {
+    /// Marks a one-time approval as used after its command succeeds.
+    pub(crate) fn record_approval_used(
+        &mut self,
+        approval: UsedApproval,
+        result: &CommandResult,
+        now: Timestamp,
+    ) {
+        let mut items = result.items.iter();
+        let is_done = result.refusal() == Refusal::Unspecified
+            && items.all(|item| item.refusal() == Refusal::Unspecified);
+        if let Some(request) = self.requests.get_mut(&approval.request)
+            && is_done
+            && approval.is_used_up
+        {
+            end(request, RequestState::Done, now);
+        }
+    }
 }

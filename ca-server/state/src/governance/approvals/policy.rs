@@ -19,7 +19,7 @@ use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 impl State {
-    pub(crate) fn change_policy(
+    pub(super) fn change_policy(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ChangePolicy,

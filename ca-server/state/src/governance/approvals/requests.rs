@@ -26,6 +26,7 @@ use crate::core::apply_context::ApplyContext;
 use crate::core::command::{accepts_admin_svid, required_permission, reviewed};
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::approvals::Approvals;
 
 /// Maximum size of a requested action in bytes.
 pub const ACTION_BYTES_MAX: usize = 32 * 1024;
@@ -41,7 +42,7 @@ const REASON_MAX: usize = 256;
 pub(crate) const ELEVATION_MAX: Duration = Duration::from_hours(24);
 
 impl State {
-    pub(crate) fn open_request(
+    pub(super) fn open_request(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &OpenRequest,
@@ -97,7 +98,7 @@ impl State {
             ));
         }
         let by_admins_only = self.check_may_request(context.actor, &action, context.now)?;
-        self.check_room(&context.actor.spiffe_id)?;
+        self.approvals.check_room(&context.actor.spiffe_id)?;
         let requester = SpiffeId::parse(&context.actor.spiffe_id).ok();
         let operator = requester.and_then(|id| self.operator(&id.operator()?));
         // A request from a tool requires one extra approval, because an approver might have the tool's API key.
@@ -142,22 +143,6 @@ impl State {
             epoch: self.epoch(),
             ..ActionRequest::default()
         })
-    }
-
-    fn check_room(&self, party: &str) -> Decision<()> {
-        let open = || {
-            let requests = self.approvals.requests.values();
-            requests.filter(|one| super::is_unsettled(one))
-        };
-        if open().count() >= OPEN_REQUESTS_MAX {
-            return Err(CommandRefusal::requests_full(OPEN_REQUESTS_MAX));
-        }
-        if open().filter(|one| one.requester == party).count() >= OPEN_REQUESTS_PER_REQUESTER_MAX {
-            return Err(CommandRefusal::own_requests_full(
-                OPEN_REQUESTS_PER_REQUESTER_MAX,
-            ));
-        }
-        Ok(())
     }
 
     /// Checks that the actor may request an action. Returns true if it is a role elevation that only admins can
@@ -233,7 +218,7 @@ impl State {
         self.check_recent_sign_in(operator, context.now, request)
     }
 
-    pub(crate) fn deny_action(
+    pub(super) fn deny_action(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &DenyAction,
@@ -275,4 +260,22 @@ fn is_elevation(body: &PutGrant, requester: &SpiffeId, now: Timestamp) -> bool {
         let latest = now.saturating_add(ELEVATION_MAX);
         grant.who.iter().eq(own.iter()) && grant.until.is_some_and(|end| end <= latest)
     })
+}
+
+impl Approvals {
+    fn check_room(&self, party: &str) -> Decision<()> {
+        let open = || {
+            let requests = self.requests.values();
+            requests.filter(|one| super::is_unsettled(one))
+        };
+        if open().count() >= OPEN_REQUESTS_MAX {
+            return Err(CommandRefusal::requests_full(OPEN_REQUESTS_MAX));
+        }
+        if open().filter(|one| one.requester == party).count() >= OPEN_REQUESTS_PER_REQUESTER_MAX {
+            return Err(CommandRefusal::own_requests_full(
+                OPEN_REQUESTS_PER_REQUESTER_MAX,
+            ));
+        }
+        Ok(())
+    }
 }

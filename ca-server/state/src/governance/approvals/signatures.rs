@@ -29,7 +29,7 @@ use crate::governance::operators::operator_selectors;
 const KEY_BYTES_MAX: usize = 128;
 
 impl State {
-    pub(crate) fn approve_action(
+    pub(super) fn approve_action(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ApproveAction,

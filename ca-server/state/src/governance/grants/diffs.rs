@@ -12,14 +12,14 @@ use crate::governance::operators::operator_leaf_subject;
 
 impl State {
     /// Compares a grant with the stored grant that has the same ID.
-    pub(crate) fn grant_change(&self, action: &str, after: &Grant) -> Change {
+    pub(super) fn grant_change(&self, action: &str, after: &Grant) -> Change {
         let before = after.id.parse().ok().and_then(|id| self.grant(&id));
         let before = before.map(|old| self.grant_fields(&Grant::from(old)));
         let after_fields = Some(self.grant_fields(after));
         diff(action, grant_leaf_subject(&after.id), before, after_fields)
     }
 
-    pub(crate) fn grant_fields(&self, grant: &Grant) -> Fields {
+    pub(super) fn grant_fields(&self, grant: &Grant) -> Fields {
         let Grant {
             // The ID is the subject of the change, and `apply()` assigns the creation time.
             id: _,

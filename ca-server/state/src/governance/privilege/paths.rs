@@ -37,7 +37,7 @@ impl State {
     }
 
     /// Returns the edges and the unused join tokens that lead to any of the targets, from a single walk.
-    pub(crate) fn steps_and_tokens_to<'a>(
+    pub(super) fn steps_and_tokens_to<'a>(
         &'a self,
         targets: impl IntoIterator<Item = Target<'a>>,
     ) -> (Vec<Step<'a>>, Vec<&'a JoinToken>) {
@@ -57,7 +57,7 @@ impl State {
 
     /// Iterates over the API keys that hold this grant. The grant does not have to be stored yet.
     pub fn api_keys_with<'a>(&'a self, grant: &Grant) -> impl Iterator<Item = &'a ApiKey> {
-        let keys = self.api_keys.values();
+        let keys = self.api_keys();
         keys.filter(|key| grant.is_held_by(&self.api_key_selectors(&key.id)))
     }
 
