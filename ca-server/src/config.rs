@@ -47,8 +47,15 @@ pub enum LoadError {
 /// # Errors
 /// Returns a [`LoadError`] that lists all validation errors.
 pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
-    let raw: RawConfig = mintmark_runtime::config::load(disk, path)?;
-    Ok(raw.check(environment)?)
+    Ok(load_raw(disk, path)?.check(environment)?)
+}
+
+/// Reads a configuration file without validating it. Other crates call this so that they do not compile the parser again.
+///
+/// # Errors
+/// Fails if the file cannot be read or parsed.
+pub fn load_raw(disk: &dyn Disk, path: &Path) -> Result<RawConfig, LoadError> {
+    Ok(mintmark_runtime::config::load(disk, path)?)
 }
 
 /// Parses and validates the content of a configuration file that has already been read.

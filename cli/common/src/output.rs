@@ -235,6 +235,11 @@ fn json<T: Serialize>(value: &T) -> Result<String, Failure> {
 }
 
 fn yaml<T: Serialize>(value: &T) -> Result<String, Failure> {
+    value_as_yaml(&Value::of(value).map_err(|e| unprintable(&e))?)
+}
+
+/// Not generic, so that the YAML serializer is compiled once.
+fn value_as_yaml(value: &Value) -> Result<String, Failure> {
     let text = serde_saphyr::to_string(value).map_err(|e| unprintable(&e))?;
     // Control characters cannot be escaped in unquoted YAML scalars. Fall back to JSON, which supports escaping and is
     // also valid YAML.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ca_server::StartError;
-use ca_server::config::{LoadError, RawConfig};
+use ca_server::config::{LoadError, load_raw};
 use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
@@ -48,8 +48,8 @@ pub async fn run(args: &RootCertificateArgs, context: &Context) -> Result<(), Fa
         Failure::from_daemon_error("MM-1001", &StartError::from(error)).with_exit(Exit::Usage)
     };
     let config = ca_server::app::load_file(host, &args.config).map_err(invalid)?;
-    let raw = mintmark_runtime::config::load::<RawConfig>(&*host.disk, &args.config);
-    let upstream = raw.map_err(|error| invalid(error.into()))?.upstream;
+    let raw = load_raw(&*host.disk, &args.config);
+    let upstream = raw.map_err(invalid)?.upstream;
     let table = upstream.and_then(|upstream| upstream.key_service);
     // Any validation errors were already reported when the file was loaded.
     let checked = table.and_then(|raw| Some((raw.check(&mut |_, _| {})?, raw.certificate)));

@@ -4,21 +4,20 @@
 //! valid key. Each daemon validates the values in its own `config/checked.rs`.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
 use std::fmt;
 use std::io;
-use std::iter;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use mintmark_identity::text;
 use serde::de::DeserializeOwned;
-use toml::Spanned;
-use toml::de::DeTable;
 
+use self::deserializer::ParseError;
+use self::tree::Node;
 use crate::disk::Disk;
 
+mod deserializer;
 mod suggest;
+mod tree;
 mod unknown_keys;
 
 pub use mintmark_identity::duration::DurationText;
@@ -204,152 +203,45 @@ pub fn parse<T: DeserializeOwned>(
     format: ConfigFormat,
     path: &Path,
 ) -> Result<T, ConfigError> {
-    // Accept classic Mac OS line endings, which some editors still write.
-    let is_old = format == ConfigFormat::Toml && text.contains('\r') && !text.contains('\n');
-    let text = &*if is_old {
+    let text = normalize_line_endings(text, format);
+    let tree = Node::parse(&text, format).map_err(|error| invalid(error, &text, path))?;
+    let error = match T::deserialize(&tree) {
+        Ok(value) => return Ok(value),
+        Err(error) => error.at(&tree),
+    };
+    let keys = unknown_keys::find(tree, path, &|tree| T::deserialize(tree).map(drop));
+    if keys.is_empty() {
+        return Err(invalid(error, &text, path));
+    }
+    Err(ConfigError::UnknownKeys(keys))
+}
+
+/// Deserializes a configuration type, and discards the value.
+type ReadTree<'a> = &'a dyn Fn(&Node) -> Result<(), ParseError>;
+
+/// Accepts classic Mac OS line endings, which some editors still write.
+fn normalize_line_endings(text: &str, format: ConfigFormat) -> Cow<'_, str> {
+    if format == ConfigFormat::Toml && text.contains('\r') && !text.contains('\n') {
         Cow::Owned(text.replace('\r', "\n"))
     } else {
         Cow::Borrowed(text)
-    };
-    let result = match format {
-        ConfigFormat::Toml => parse_toml(text),
-        ConfigFormat::Yaml => parse_yaml(text),
-    };
-    let mut fault = match result {
-        Ok(value) => return Ok(value),
-        Err(fault) => fault,
-    };
-    if let Some(first) = fault.unknown_key(path) {
-        let further = unknown_keys::find_other_unknown_keys::<T>(text, format, &fault);
-        let further = further.iter().filter_map(|fault| fault.unknown_key(path));
-        let mut keys: Vec<UnknownKey> = iter::once(first).chain(further).collect();
-        // The keys are not found in file order.
-        keys.sort_by_key(|key| key.location.line);
-        return Err(ConfigError::UnknownKeys(keys));
     }
+}
+
+fn invalid(ParseError(mut fault): ParseError, text: &str, path: &Path) -> ConfigError {
     let line = fault.line.and_then(|line| usize::try_from(line).ok());
     let line = line.and_then(|line| text.lines().nth(line.saturating_sub(1)));
     if let Some(what) = line.and_then(text::find_lookalike_character) {
-        fault
-            .message
-            .push_str(&format!("; the line contains {what}"));
+        fault.message += &format!("; the line contains {what}");
     }
-    Err(ConfigError::Invalid {
-        location: fault.location(path),
+    ConfigError::Invalid {
+        location: ConfigLocation {
+            path: path.to_owned(),
+            line: fault.line,
+        },
         key: fault.key(),
         message: fault.message,
-    })
-}
-
-/// A TOML or YAML parse error.
-struct ConfigParseError {
-    line: Option<u64>,
-    /// The byte range of the error; TOML only.
-    span: Option<Range<usize>>,
-    /// Path to the key or value.
-    path: Option<serde_path_to_error::Path>,
-    message: String,
-    /// An unknown key and the valid ones.
-    unknown: Option<Box<(String, Vec<String>)>>,
-}
-
-impl ConfigParseError {
-    fn location(&self, path: &Path) -> ConfigLocation {
-        ConfigLocation {
-            path: path.to_owned(),
-            line: self.line,
-        }
     }
-
-    /// Returns the full path of the key.
-    fn key(&self) -> Option<String> {
-        let key = self.path.as_ref().map(ToString::to_string);
-        // An empty path is displayed as a dot.
-        key.filter(|key| key != "." && key != "?")
-    }
-
-    /// Returns the valid key that is closest to the unknown one.
-    fn meant(&self) -> Option<&str> {
-        let (field, valid_keys) = self.unknown.as_deref()?;
-        closest_word(field, valid_keys)
-    }
-
-    fn unknown_key(&self, path: &Path) -> Option<UnknownKey> {
-        let (field, valid_keys) = self.unknown.as_deref()?;
-        let key = match self.key() {
-            // For an internally tagged table, the error path ends at the table itself.
-            Some(table) if !table.ends_with(field.as_str()) => format!("{table}.{field}"),
-            key => key.unwrap_or_else(|| field.clone()),
-        };
-        Some(UnknownKey {
-            location: self.location(path),
-            key,
-            suggestion: self.meant().map(str::to_owned),
-            valid_keys: valid_keys.clone(),
-        })
-    }
-}
-
-fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigParseError> {
-    let table = DeTable::parse(text).map_err(|error| ConfigParseError {
-        line: line_of(&error, text),
-        span: error.span(),
-        path: None,
-        message: error.message().to_owned(),
-        unknown: None,
-    })?;
-    read_table(table, text)
-}
-
-/// Deserializes a table that was parsed from `text`.
-fn read_table<T: DeserializeOwned>(
-    table: Spanned<DeTable<'_>>,
-    text: &str,
-) -> Result<T, ConfigParseError> {
-    serde_path_to_error::deserialize(toml::Deserializer::from(table)).map_err(|error| {
-        let inner = error.inner();
-        ConfigParseError {
-            line: line_of(inner, text),
-            span: inner.span(),
-            message: inner.message().to_owned(),
-            unknown: parse_unknown_field_error(inner.message()).map(Box::new),
-            path: Some(error.path().clone()),
-        }
-    })
-}
-
-fn line_of(error: &toml::de::Error, text: &str) -> Option<u64> {
-    let before = text.get(..error.span()?.start)?;
-    let line = before.bytes().filter(|byte| *byte == b'\n').count();
-    u64::try_from(line).ok()?.checked_add(1)
-}
-
-fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigParseError> {
-    let path = RefCell::new(None);
-    let result = serde_saphyr::with_deserializer_from_str(text, |deserializer| {
-        serde_path_to_error::deserialize(deserializer).map_err(|error| {
-            *path.borrow_mut() = Some(error.path().clone());
-            error.into_inner()
-        })
-    });
-    result.map_err(|error| {
-        let unknown = match error.without_snippet() {
-            serde_saphyr::Error::SerdeUnknownField {
-                field, expected, ..
-            } => {
-                let valid_keys = expected.iter().map(ToString::to_string).collect();
-                Some((field.clone(), valid_keys))
-            }
-            _ => None,
-        };
-        ConfigParseError {
-            line: error.location().map(|location| location.line()),
-            span: None,
-            path: path.into_inner(),
-            message: error.without_snippet().to_string(),
-            unknown: unknown.map(Box::new),
-        }
-    })
 }
 
 /// Parses serde's unknown field message, since the TOML and JSON parsers preserve only the message text: ``unknown

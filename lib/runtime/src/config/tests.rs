@@ -266,3 +266,53 @@ fn an_unknown_key_is_named_in_a_tagged_table() {
     let error = parsed.unwrap_err().to_string();
     assert!(error.contains("unknown key \"one.lisen\""), "{error}");
 }
+
+/// The libraries' own deserializers define which files are valid, and what they mean.
+#[test]
+fn the_tree_reads_every_value_as_its_parser_would() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    struct File<T> {
+        key: T,
+    }
+    #[derive(Debug, PartialEq, Deserialize)]
+    enum Choice {
+        Plain,
+        Named(String),
+        Table { a: u8 },
+    }
+    fn compare<T: DeserializeOwned + PartialEq + fmt::Debug>(value: &str) {
+        let read = |text: &str, format| parse::<File<T>>(text, format, Path::new("a")).ok();
+        let kind = std::any::type_name::<T>();
+        let text = format!("# é\r\nn: &n 0x10\nm: &m {{a: 1}}\nkey: {value} # c\n");
+        let expected = serde_saphyr::from_str(&text).ok();
+        assert_eq!(read(&text, ConfigFormat::Yaml), expected, "{kind}: {text}");
+        let text = format!("key = {value}\n");
+        let expected = toml::from_str(&text).ok();
+        assert_eq!(read(&text, ConfigFormat::Toml), expected, "{kind}: {text}");
+    }
+    let values = "|~|null|'null'|''|true|'true'|no|On|7|'7'|-7|+7|007|0o17|0x1F|1_000|1.50|1e3|300|\
+        012345678901|18446744073709551615|text|'a b'|&x 12|*n|*m|{<<: *m, b: 2}|[]|[1, no]|['a']|{}|\
+        {1: 2}|{a = 'b'}|'Plain'|{Plain = {}}|{Named: 1}|{Named = 'a'}|{Table: *m}|{Table = {a = 1}}";
+    for value in values.split('|') {
+        compare::<String>(value);
+        compare::<Option<String>>(value);
+        compare::<bool>(value);
+        compare::<u8>(value);
+        compare::<u64>(value);
+        compare::<i64>(value);
+        compare::<Vec<String>>(value);
+        compare::<BTreeMap<String, String>>(value);
+        compare::<Choice>(value);
+        compare::<serde_json::Value>(value);
+    }
+    compare::<String>("12e4567");
+    compare::<String>("!!str 12");
+}
+
+#[test]
+fn a_file_with_only_comments_is_an_empty_table() {
+    for format in [ConfigFormat::Toml, ConfigFormat::Yaml] {
+        let parsed = parse::<BTreeMap<String, u8>>("# nothing\n", format, Path::new("a"));
+        assert_eq!(parsed.unwrap(), BTreeMap::new());
+    }
+}
