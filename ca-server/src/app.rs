@@ -25,9 +25,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ca_server_api::cluster::removal;
+use ca_server_api::metrics::Metrics;
 use futures_util::future::LocalBoxFuture;
-use mintmark_api::cluster::removal;
-use mintmark_api::metrics::Metrics;
 use mintmark_audit::AuditLog;
 use mintmark_consensus::{Consensus, RaftFault};
 use mintmark_fanout::PushStreams;

@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mintmark_api::health::{clock_offset_ms, clock_state_name, with_current_figures};
-use mintmark_api::metrics::Metrics;
+use ca_server_api::health::{clock_offset_ms, clock_state_name, with_current_figures};
+use ca_server_api::metrics::Metrics;
 use mintmark_audit::AuditLog;
 use mintmark_consensus::Consensus;
 use mintmark_events::forecast;

@@ -1,4 +1,4 @@
-//! The CA server's configuration, startup and cluster membership. Its gRPC services are in `mintmark_api`.
+//! The CA server's configuration, startup and cluster membership. Its gRPC services are in `ca_server_api`.
 //!
 //! - Keys are used only through the handles of `mintmark_signer`.
 //! - Identities come from the state, never from a request.
@@ -21,4 +21,4 @@ mod tests;
 
 pub use app::error::{RunError, StartError};
 pub use app::{RunningServer, Server, run, run_with_config_file};
-pub use mintmark_api::metrics;
+pub use ca_server_api::metrics;

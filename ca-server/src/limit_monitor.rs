@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mintmark_api::metrics::Metrics;
-use mintmark_api::request_limits::RequestLimit;
+use ca_server_api::metrics::Metrics;
+use ca_server_api::request_limits::RequestLimit;
 use mintmark_proto::mintmark::cluster::v1::Trouble;
 use tokio::time::Instant;
 

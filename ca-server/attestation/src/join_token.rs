@@ -2,7 +2,7 @@
 //!
 //! Tokens are looked up only by hash. As in SPIRE, the agent's SPIFFE ID contains the token itself. `apply()` checks
 //! that the token exists and is still valid, and records which key consumed it, so if two agents present the same
-//! token, exactly one succeeds. Tokens are created in `mintmark_api::services::agent`.
+//! token, exactly one succeeds. Tokens are created in `ca_server_api::services::agent`.
 
 use async_trait::async_trait;
 use mintmark_identity::node_attestors::AttestorKind;

@@ -3,7 +3,7 @@
 //! An attestor returns its findings as [`Verified`], which only this crate can construct. A node's identity is derived
 //! from verified evidence, never from its own claims. Single-use evidence is consumed by `apply()`.
 //!
-//! The attestors are created in `registry`. The RPCs are in `mintmark_api::services`, and the records of attested nodes are in
+//! The attestors are created in `registry`. The RPCs are in `ca_server_api::services`, and the records of attested nodes are in
 //! `mintmark_state::agents`.
 
 #![allow(

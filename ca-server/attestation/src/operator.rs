@@ -1,7 +1,7 @@
 //! Verifies the sign-ins of users and tools.
 //!
 //! Signing in produces only selectors, and grants determine the resulting permissions. Limits are checked before any
-//! cryptographic operation, and secrets are never logged. The RPCs are in `mintmark_api::services::sign_in`, and `apply()`
+//! cryptographic operation, and secrets are never logged. The RPCs are in `ca_server_api::services::sign_in`, and `apply()`
 //! decides whether the operator is allowed to sign in.
 
 pub mod api_key;

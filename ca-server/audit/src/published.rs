@@ -2,7 +2,7 @@
 //! tlog-tiles).
 //!
 //! Only data covered by a checkpoint is served, so the contents of a path never change. Transport and access control
-//! are in `mintmark_api::services::audit` and [`super::web`].
+//! are in `ca_server_api::services::audit` and [`super::web`].
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Searches the audit log by subject, actor and action. `mintmark_api::services::audit` exposes and authorizes searches.
+//! Searches the audit log by subject, actor and action. `ca_server_api::services::audit` exposes and authorizes searches.
 //!
 //! The index divides the log into fixed-size segments, each with an inverted index from terms to leaves. A query reads
 //! a few postings per segment, and then only the candidate leaves.

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
-use mintmark_access::site_policy::{CURRENT_EXECUTABLE_PATH, PolicyEvaluator};
-use mintmark_api::cluster::format;
-use mintmark_api::{
+use ca_server_api::cluster::format;
+use ca_server_api::{
     Components, GuardedApprovals, ServerResources, ServiceSettings, StatusReader, build_routes,
     prune_terminated_agents,
 };
+use mintmark_access::site_policy::{CURRENT_EXECUTABLE_PATH, PolicyEvaluator};
 use mintmark_audit::committed::CommittedLog;
 use mintmark_audit::{AuditLog, checkpoint, web, witnesses};
 use mintmark_backup::schedule::run_scheduled_backups;

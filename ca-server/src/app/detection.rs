@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mintmark_api::Components;
+use ca_server_api::Components;
 use mintmark_audit::detection::{DETECTION_PERIOD, DetectionJob};
 use mintmark_events::detection::builtin::read_rules;
 use mintmark_runtime::job_failures::ServerJob;

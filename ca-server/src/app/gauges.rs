@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mintmark_api::cluster::witnesses;
-use mintmark_api::health::OtherEpochs;
-use mintmark_api::metrics::{GaugeReadings, Metrics};
+use ca_server_api::cluster::witnesses;
+use ca_server_api::health::OtherEpochs;
+use ca_server_api::metrics::{GaugeReadings, Metrics};
 use mintmark_audit::AuditLog;
 use mintmark_consensus::{Consensus, RaftRole};
 use mintmark_fanout::PushStreams;

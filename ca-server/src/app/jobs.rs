@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_api::check_accepted;
-use mintmark_api::metrics::Metrics;
+use ca_server_api::check_accepted;
+use ca_server_api::metrics::Metrics;
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::Clock;
 use mintmark_proto::mintmark::raft::v1::{Actor, AdmitServer, RecordSvidPrefix, command};
@@ -329,7 +329,7 @@ mod tests {
     use mintmark_proto::mintmark::raft::v1::RaiseFormat;
 
     use super::*;
-    use mintmark_api::testing::TestServer;
+    use ca_server_api::testing::TestServer;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use ca_server_api::API_REQUEST_BYTES_MAX;
+use ca_server_api::metrics::Metrics;
 use mintmark_access::own_svid::OwnSvid;
-use mintmark_api::API_REQUEST_BYTES_MAX;
-use mintmark_api::metrics::Metrics;
 use mintmark_consensus::Consensus;
 use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, ClientAuth, server_config};

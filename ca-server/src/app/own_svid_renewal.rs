@@ -6,8 +6,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use ca_server_api::metrics::Metrics;
 use mintmark_access::own_svid::OwnSvid;
-use mintmark_api::metrics::Metrics;
 use mintmark_consensus::Consensus;
 use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;

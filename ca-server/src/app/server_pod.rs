@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ca_server_api::cluster::removal::wait_until_server_removed;
 use futures_util::future::join_all;
-use mintmark_api::cluster::removal::wait_until_server_removed;
 use mintmark_attestation::server_pod::{count_replicas, pod_ordinal};
 use mintmark_consensus::Consensus;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -256,7 +256,7 @@ mod tests {
     use mintmark_runtime::testing::MemoryHost;
 
     use super::*;
-    use mintmark_api::testing::START_TIME;
+    use ca_server_api::testing::START_TIME;
 
     #[test]
     fn a_restored_cluster_does_not_make_the_servers_of_before_delete_anything() {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mintmark_api::Components;
+use ca_server_api::Components;
 use mintmark_audit::sink::AuditSink;
 use mintmark_audit::sink::coordinator::{ClusterSinkCoordinator, SinkCoordinator};
 use mintmark_audit::sink::file::FileSink;

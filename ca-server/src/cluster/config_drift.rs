@@ -1,6 +1,6 @@
 //! Compares the cluster-wide settings with a server's configuration file, which only provides their initial values.
 
-use mintmark_api::cluster::settings::SettingsUpdate;
+use ca_server_api::cluster::settings::SettingsUpdate;
 use mintmark_identity::validity::{RequestedTtls, TtlPolicy};
 use mintmark_proto::mintmark::state::v1::Settings;
 use mintmark_state::{SettingChange, diff_settings};

@@ -10,8 +10,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ca_server_api::health::OtherEpochs;
 use futures_util::future::join_all;
-use mintmark_api::health::OtherEpochs;
 use mintmark_consensus::Consensus;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;

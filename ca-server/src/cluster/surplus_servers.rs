@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ca_server_api::RequestGuard;
+use ca_server_api::cluster::removal::remove_server;
 use mintmark_access::proposer::Proposer;
-use mintmark_api::RequestGuard;
-use mintmark_api::cluster::removal::remove_server;
 use mintmark_attestation::server_pod::{count_replicas, pod_ordinal};
 use mintmark_k8s::{KubernetesClient, KubernetesError};
 use mintmark_kubernetes::settings::{ServerPodSettings, TRUST_DOMAIN_KEY_FIELD};

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use mintmark_api::SignInSettings;
-pub use mintmark_api::cluster::settings::check_issuer;
+pub use ca_server_api::SignInSettings;
+pub use ca_server_api::cluster::settings::check_issuer;
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_audit::web::ServedTiles;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mintmark_api::request_limits::{RequestLimit, RequestLimits};
+use ca_server_api::request_limits::{RequestLimit, RequestLimits};
 use mintmark_runtime::config::DurationText;
 use mintmark_runtime::grpc::ConnectionLimits;
 use serde::Deserialize;

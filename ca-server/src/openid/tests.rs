@@ -1,8 +1,8 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use axum::body::Body;
+use ca_server_api::testing::TestServer;
 use http::Request;
-use mintmark_api::testing::TestServer;
 use mintmark_proto::mintmark::raft::v1::{TaintAuthority, command};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use serde_json::Value;

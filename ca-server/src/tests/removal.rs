@@ -1,7 +1,7 @@
 //! Removal of a server, which takes both the API and the membership job.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
-use mintmark_api::testing::{TestServer, local_request, silent_server};
+use ca_server_api::testing::{TestServer, local_request, silent_server};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_server::Cluster as _;
 use mintmark_proto::mintmark::raft::v1::command;

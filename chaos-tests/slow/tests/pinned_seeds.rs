@@ -14,7 +14,7 @@ use chaos_tests::sim::run::run;
 
 /// Seed 101: server 2 had not yet applied an entry that server 1 had acknowledged, and rejected an
 /// update to it as not found. A server now confirms with the quorum before it reports this
-/// (`mintmark_api::services::entry`).
+/// (`ca_server_api::services::entry`).
 const ACKNOWLEDGED_ENTRY_WAS_DENIED: u64 = 101;
 
 /// Seed 1: the clock of an agent ran five seconds ahead, more than the 40 % of life after which SVIDs are
@@ -143,11 +143,11 @@ const A_TOKEN_OUTLIVED_ITS_KEY: u64 = 4415;
 /// Seed 1008: an authority was revoked, and the server closed the stream of an agent whose SVID
 /// that authority had signed before reporting the revocation. The agent kept serving the
 /// authority's SVIDs. The server now sends a final update before it closes the stream
-/// (`mintmark_api::request::stream_caller`).
+/// (`ca_server_api::request::stream_caller`).
 const A_STREAM_ENDED_BEFORE_IT_TOLD_OF_A_REVOCATION: u64 = 1008;
 
 /// Seed 118: a server token was created just after a compromised server was removed. Its pin was that of the key being
-/// replaced, so the new server could never join. Now the token waits for the new key (`mintmark_api::cluster::admission`).
+/// replaced, so the new server could never join. Now the token waits for the new key (`ca_server_api::cluster::admission`).
 const A_TOKEN_HAD_THE_PIN_OF_A_REPLACED_KEY: u64 = 118;
 
 /// Each in a process of its own, as where it was found: the history of a seed is another one behind

@@ -6,7 +6,7 @@
 //! revoked during the lost period are not readmitted. Deliberately pruned authorities are not readmitted either,
 //! because only statements from the lost period are accepted.
 //!
-//! `mintmark_api::request::lost_authorities` verifies those statements, and `epoch` readmits agents.
+//! `ca_server_api::request::lost_authorities` verifies those statements, and `epoch` readmits agents.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;

@@ -67,7 +67,7 @@ impl ReplicatedCommand for RaiseFormat {
     const APPLY: Apply<Self> = State::raise_format;
 
     fn rules(&self) -> Rules<'_> {
-        // `mintmark_api::cluster::format` checks that every server understands the new format.
+        // `ca_server_api::cluster::format` checks that every server understands the new format.
         Rules {
             min_format: FORMAT_FIRST,
             senders: vec![Sender::Server],

@@ -1,7 +1,7 @@
 //! Predicts whether the state would refuse a command, without proposing it.
 //!
 //! The checks are the same as in `apply()`, but they do not modify the state or append audit events. The local state
-//! may be stale, so a refusal is only final after a read index. `mintmark_api::request::denials` counts these refusals.
+//! may be stale, so a refusal is only final after a read index. `ca_server_api::request::denials` counts these refusals.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
