@@ -13,6 +13,7 @@ use super::binary::target_directory;
 const RELEASE_0_1: &str = "887dbe5";
 const RELEASE_0_2: &str = "59d47e4";
 const RELEASE_0_3: &str = "fa99f90";
+const RELEASE_0_4: &str = "8236f01";
 
 /// Returns a path in the directory beside the checkout that holds the binaries and data of
 /// releases.
@@ -54,6 +55,17 @@ pub fn third_release_binary() -> Option<&'static Path> {
     static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
     BINARY
         .get_or_init(|| release_binary(RELEASE_0_3))
+        .as_deref()
+}
+
+/// The same for release 0.4.
+///
+/// # Panics
+/// When it can neither be unpacked nor built.
+pub fn fourth_release_binary() -> Option<&'static Path> {
+    static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
+    BINARY
+        .get_or_init(|| release_binary(RELEASE_0_4))
         .as_deref()
 }
 

@@ -193,6 +193,17 @@ fn send_every_command_and_roll_back(old: &Path) -> BTreeSet<String> {
 }
 
 #[test]
+fn every_command_is_sent_beside_release_0_4_and_then_rolled_back() {
+    let Some(old) = release::fourth_release_binary() else {
+        eprintln!("skipped: release 0.4 is not at hand; `.ci/full` builds it");
+        return;
+    };
+    let kept_out = send_every_command_and_roll_back(old);
+    assert!(!kept_out.contains("revoke_join_token"), "{kept_out:?}");
+}
+
+#[test]
+#[ignore = "slow: `.ci/full` runs it"]
 fn every_command_is_sent_beside_release_0_3_and_then_rolled_back() {
     let Some(old) = release::third_release_binary() else {
         eprintln!("skipped: release 0.3 is not at hand; `.ci/full` builds it");
