@@ -8,7 +8,7 @@ pub mod dump;
 mod entries;
 mod execute;
 mod federations;
-mod files;
+pub mod files;
 mod grants;
 mod issuers;
 mod pending;

@@ -19,6 +19,9 @@ use crate::command::entry::syntax_errors::describe_yaml_error;
 use crate::command::grant::GrantFileEntry;
 use crate::command::issuer::IssuerDocument;
 
+/// Extensions of the files to read from a directory.
+pub const EXTENSIONS: &[&str] = &["yaml", "yml", "json"];
+
 /// Limits that abort a run that was pointed at the wrong directory. For reference, 100,000 entries take about 20 MiB.
 const PATHS_MAX: usize = 200_000;
 const DEPTH_MAX: usize = 16;
@@ -170,7 +173,7 @@ impl Reader<'_> {
             return Err(invalid(&name, why));
         }
         let listed = self.context.host.disk.list(path);
-        let is_wanted = depth == 0 || has_extension(path, &["yaml", "yml", "json"]);
+        let is_wanted = depth == 0 || has_extension(path, EXTENSIONS);
         match listed {
             Ok(mut names) if name != "-" => {
                 // Hidden files include editors' lock files, `.git`, and the internals of a mounted ConfigMap.
@@ -280,7 +283,7 @@ fn resolved(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
-fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+pub fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     let own = path.extension().unwrap_or_default();
     extensions.iter().any(|one| own.eq_ignore_ascii_case(one))
 }

@@ -26,9 +26,7 @@ use super::changes::{DesiredEntry, EntryChanges, EntryUpdate};
 use super::document::EntryDocument;
 use super::warnings::{Outlook, print_warnings, print_warnings_with};
 use super::{advice, changes, document, dry_run, requests, safeguards};
-
-/// Extensions of the files to read from a directory.
-const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+use crate::command::apply::files::{EXTENSIONS, has_extension};
 
 /// Maximum number of IDs in the suggested delete command.
 const NAMED_MAX: usize = 10;
@@ -298,17 +296,9 @@ fn files(path: &Path, context: &Context) -> Result<Vec<PathBuf>, Failure> {
         Ok(names) if path.as_os_str() != "-" => names,
         _ => return Ok(vec![path.to_owned()]),
     };
-    let holds_entries = |name: &String| {
-        let extension = Path::new(name).extension().and_then(|one| one.to_str());
-        let extension = extension.unwrap_or_default();
-        !name.starts_with('.')
-            && EXTENSIONS
-                .iter()
-                .any(|one| one.eq_ignore_ascii_case(extension))
-    };
     let found: Vec<PathBuf> = names
         .iter()
-        .filter(|name| holds_entries(name))
+        .filter(|name| !name.starts_with('.') && has_extension(Path::new(name), EXTENSIONS))
         .map(|name| path.join(name))
         .collect();
     if found.is_empty() {
