@@ -238,8 +238,8 @@ async fn run(cli: Cli) -> Result<u8, Failure> {
         #[cfg(feature = "daemons")]
         Command::Server(args) => return daemons::daemon::run(args, context).await,
         Command::Agent(args) => return command::agent::run(args, context).await,
-        Command::Exchange(args) => return Box::pin(svid_files::exchange::run(args, context)).await,
-        Command::Run(args) => return Box::pin(svid_files::run::run(args, context)).await,
+        Command::Exchange(args) => return svid_files::exchange::run(args, context).await,
+        Command::Run(args) => return svid_files::run::run(args, context).await,
         Command::Secret(args) => command::secret::run(args, context).await,
         Command::Entry(args) => command::entry::run(args, context).await,
         Command::Apply(args) => Box::pin(command::apply::apply(args, context)).await,

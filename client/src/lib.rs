@@ -30,4 +30,4 @@ pub mod workload_api;
 
 /// The return type of large functions that other crates await. An `async fn` is compiled again in every crate that
 /// awaits it, but a boxed future only where it is defined.
-pub use futures_util::future::BoxFuture;
+pub use futures_util::future::{BoxFuture, LocalBoxFuture};

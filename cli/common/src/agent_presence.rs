@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_client::BoxFuture;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, LocateAgentsRequest};
@@ -13,20 +14,22 @@ use tonic::transport::Channel;
 const NAMED_MAX: usize = 5;
 
 /// Fetches presence information for up to 500 agents, keyed by SPIFFE ID.
-pub async fn fetch_agent_presence(
+pub fn fetch_agent_presence(
     channel: &Channel,
     agents: Vec<String>,
-) -> BTreeMap<String, AgentSight> {
-    if agents.is_empty() {
-        return BTreeMap::new();
-    }
-    let asked = LocateAgentsRequest { agent_ids: agents };
-    let answer = ClusterClient::new(channel.clone())
-        .locate_agents(asked)
-        .await;
-    let located = answer.map_or_else(|_| Vec::new(), |answer| answer.into_inner().agents);
-    let by_id = located.into_iter();
-    by_id.map(|sight| (sight.agent_id.clone(), sight)).collect()
+) -> BoxFuture<'_, BTreeMap<String, AgentSight>> {
+    Box::pin(async move {
+        if agents.is_empty() {
+            return BTreeMap::new();
+        }
+        let asked = LocateAgentsRequest { agent_ids: agents };
+        let answer = ClusterClient::new(channel.clone())
+            .locate_agents(asked)
+            .await;
+        let located = answer.map_or_else(|_| Vec::new(), |answer| answer.into_inner().agents);
+        let by_id = located.into_iter();
+        by_id.map(|sight| (sight.agent_id.clone(), sight)).collect()
+    })
 }
 
 /// Formats the time at which the agent was last seen.

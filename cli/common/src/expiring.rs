@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
@@ -81,31 +82,33 @@ pub struct ExpiringItems {
 }
 
 /// Lists the next `limit` expirations.
-pub async fn list_expiring(
+pub fn list_expiring(
     channel: &Channel,
     limit: u32,
     consistency: Consistency,
     now: Timestamp,
-) -> Result<ExpiringItems, Failure> {
-    let since = now.saturating_sub(RECENTLY_EXPIRED_WINDOW);
-    let (scoped, authorities, grants, keys) = tokio::join!(
-        Box::pin(scoped(channel, limit, since, consistency)),
-        Box::pin(authorities(channel, now, consistency)),
-        Box::pin(grants(channel, now, consistency)),
-        Box::pin(api_keys(channel)),
-    );
-    let mut found = ExpiringItems {
-        items: scoped?,
-        is_partial: false,
-    };
-    for part in [authorities, grants, keys] {
-        match part {
-            Ok(items) => found.items.extend(items),
-            Err(failure) if failure.exit() == Exit::Denied => found.is_partial = true,
-            Err(failure) => return Err(failure),
+) -> BoxFuture<'_, Result<ExpiringItems, Failure>> {
+    Box::pin(async move {
+        let since = now.saturating_sub(RECENTLY_EXPIRED_WINDOW);
+        let (scoped, authorities, grants, keys) = tokio::join!(
+            Box::pin(scoped(channel, limit, since, consistency)),
+            Box::pin(authorities(channel, now, consistency)),
+            Box::pin(grants(channel, now, consistency)),
+            Box::pin(api_keys(channel)),
+        );
+        let mut found = ExpiringItems {
+            items: scoped?,
+            is_partial: false,
+        };
+        for part in [authorities, grants, keys] {
+            match part {
+                Ok(items) => found.items.extend(items),
+                Err(failure) if failure.exit() == Exit::Denied => found.is_partial = true,
+                Err(failure) => return Err(failure),
+            }
         }
-    }
-    Ok(earliest(found, limit, since))
+        Ok(earliest(found, limit, since))
+    })
 }
 
 /// Like [`list_expiring`], for an operator who is known to lack cluster-wide access.

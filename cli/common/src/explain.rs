@@ -3,6 +3,7 @@
 
 mod explanation;
 
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::context::ClientContext;
 use mintmark_client::failure::{Exit, Failure};
@@ -36,63 +37,69 @@ pub enum ExplainSubject {
 }
 
 /// Queries a server and, where applicable, the local agent.
-pub async fn explain(
-    subject: &ExplainSubject,
-    context: &ClientContext,
-) -> Result<Explanation, Failure> {
-    let target = match subject {
-        ExplainSubject::Process(pid) => Target::Pid(*pid),
-        ExplainSubject::User(uid) => Target::Uid(*uid),
-        ExplainSubject::Identity(id) => Target::SpiffeId(id.to_string()),
-        ExplainSubject::Pod(pod) => Target::Pod(pod.clone()),
-        ExplainSubject::Selectors(selectors) => return explain_selectors(selectors, context).await,
-    };
-    let mut explanation = Explanation::default();
-    let local = match (subject, ask_agent(target, context).await) {
-        // Only the agent can inspect a pod.
-        (ExplainSubject::Pod(_), Err(failure)) => return Err(failure),
-        (_, local) => local,
-    };
-    let selectors = match &local {
-        Ok(local) => {
-            explanation.merge_agent_response(local, context.now());
-            local.selectors.clone()
-        }
-        Err(_) => Vec::new(),
-    };
-    let spiffe_id = match subject {
-        ExplainSubject::Identity(id) => id.to_string(),
-        _ => String::new(),
-    };
-    let asked = cluster::ExplainEntriesRequest {
-        spiffe_id,
-        selectors,
-    };
-    let central = ask_server(asked, context).await;
-    if let Ok(central) = &central {
-        explanation.merge_server_response(central);
-    }
-    if let (ExplainSubject::Process(pid), Err(failure)) = (subject, &local)
-        && failure.exit() == Exit::NotFound
-    {
-        let failed = |what| Failure::new("MM-3017", Exit::NotFound, what);
-        return Err(match failure.reason() {
-            reason if reason.contains("is gone") => {
-                failed(format!("process {pid} not found on the agent's node"))
+pub fn explain<'a>(
+    subject: &'a ExplainSubject,
+    context: &'a ClientContext,
+) -> BoxFuture<'a, Result<Explanation, Failure>> {
+    Box::pin(async move {
+        let target = match subject {
+            ExplainSubject::Process(pid) => Target::Pid(*pid),
+            ExplainSubject::User(uid) => Target::Uid(*uid),
+            ExplainSubject::Identity(id) => Target::SpiffeId(id.to_string()),
+            ExplainSubject::Pod(pod) => Target::Pod(pod.clone()),
+            ExplainSubject::Selectors(selectors) => {
+                return explain_selectors(selectors, context).await;
             }
-            reason => failed(format!("the agent cannot inspect process {pid}")).with_reason(reason),
-        });
-    }
-    // Only one of the two sources is required, since operators usually have access to a server and workload owners to
-    // an agent.
-    if let (Err(agent), Err(_)) = (local, central) {
-        return Err(agent);
-    }
-    explanation.verdict = explanation.verdict() + explanation.caveat();
-    if let ExplainSubject::Identity(id) = subject {
-        Box::pin(explanation.add_doubt(id, context)).await;
-    }
-    Ok(explanation)
+        };
+        let mut explanation = Explanation::default();
+        let local = match (subject, ask_agent(target, context).await) {
+            // Only the agent can inspect a pod.
+            (ExplainSubject::Pod(_), Err(failure)) => return Err(failure),
+            (_, local) => local,
+        };
+        let selectors = match &local {
+            Ok(local) => {
+                explanation.merge_agent_response(local, context.now());
+                local.selectors.clone()
+            }
+            Err(_) => Vec::new(),
+        };
+        let spiffe_id = match subject {
+            ExplainSubject::Identity(id) => id.to_string(),
+            _ => String::new(),
+        };
+        let asked = cluster::ExplainEntriesRequest {
+            spiffe_id,
+            selectors,
+        };
+        let central = ask_server(asked, context).await;
+        if let Ok(central) = &central {
+            explanation.merge_server_response(central);
+        }
+        if let (ExplainSubject::Process(pid), Err(failure)) = (subject, &local)
+            && failure.exit() == Exit::NotFound
+        {
+            let failed = |what| Failure::new("MM-3017", Exit::NotFound, what);
+            return Err(match failure.reason() {
+                reason if reason.contains("is gone") => {
+                    failed(format!("process {pid} not found on the agent's node"))
+                }
+                reason => {
+                    failed(format!("the agent cannot inspect process {pid}")).with_reason(reason)
+                }
+            });
+        }
+        // Only one of the two sources is required, since operators usually have access to a server and workload owners to
+        // an agent.
+        if let (Err(agent), Err(_)) = (local, central) {
+            return Err(agent);
+        }
+        explanation.verdict = explanation.verdict() + explanation.caveat();
+        if let ExplainSubject::Identity(id) = subject {
+            Box::pin(explanation.add_doubt(id, context)).await;
+        }
+        Ok(explanation)
+    })
 }
 
 /// Maximum number of identities to scan when looking for a similar ID.

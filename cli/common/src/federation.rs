@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
@@ -20,28 +21,31 @@ use crate::bundle::fetch_bundle;
 pub const SEND_INVITATION: &str = "send them the output of `mintmark federation invite`, or of `mintmark bundle show --format spiffe` if they run SPIRE";
 
 /// Lists all federated trust domains.
-pub async fn list_domains(
+pub fn list_domains(
     channel: Channel,
     consistency: Consistency,
-) -> Result<Vec<wire::Domain>, Failure> {
-    let mut client = FederationClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let domains = fetch_all(async move |page_token| {
-        let request = wire::ListDomainsRequest {
-            page_size: 0,
-            page_token,
-        };
-        let page = consistency
-            .send_request("list the federations", request, |request| {
-                client.list_domains(request)
-            })
-            .await?;
-        Ok((page.domains, page.next_page_token))
+) -> BoxFuture<'static, Result<Vec<wire::Domain>, Failure>> {
+    Box::pin(async move {
+        let mut client =
+            FederationClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let domains = fetch_all(async move |page_token| {
+            let request = wire::ListDomainsRequest {
+                page_size: 0,
+                page_token,
+            };
+            let page = consistency
+                .send_request("list the federations", request, |request| {
+                    client.list_domains(request)
+                })
+                .await?;
+            Ok((page.domains, page.next_page_token))
+        })
+        .await?;
+        let by_name = domains
+            .into_iter()
+            .map(|domain| (domain.trust_domain.clone(), domain));
+        Ok(by_name.collect::<BTreeMap<_, _>>().into_values().collect())
     })
-    .await?;
-    let by_name = domains
-        .into_iter()
-        .map(|domain| (domain.trust_domain.clone(), domain));
-    Ok(by_name.collect::<BTreeMap<_, _>>().into_values().collect())
 }
 
 /// Returns the names of the federated trust domains, or `None` if the caller cannot list them.

@@ -13,6 +13,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::output::print_error;
 use mintmark_cli_common::{join_token, record};
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::connect::{parse_address_flag, send_request, socket_channel};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::{DaemonPaths, Installation};
@@ -125,52 +126,54 @@ struct AgentFile<'a> {
 }
 
 /// Runs `mintmark agent init` and returns the exit code.
-pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
-    args.setup.check_root_privileges()?;
-    let run_mode = args.setup.run_mode();
-    let installation = Installation::new(args.setup.dir.as_deref());
-    let paths = installation.agent_paths();
-    let is_there = context.host.disk.exists(&paths.config).unwrap_or(false);
-    let token = join_token::read_join_token(
-        args.token.as_ref(),
-        args.token_file.as_deref(),
-        !is_there && args.method().is_none(),
-        context,
-    )?;
-    if is_there {
-        keep(&args, &paths, context).await?;
-    } else {
-        write(&args, &installation, &paths, context)?;
-    }
-    context.make_directory(&paths.state_dir, 0o700)?;
-    if let Some(token) = &token {
-        context.write_secret(&paths.state_dir, &paths.join_token_file(), token)?;
-    }
-    match run_mode {
-        RunMode::WriteFilesOnly => {
-            print_start_instructions(DaemonRole::Agent, &paths.config, context).map(|()| 0)
+pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, Failure>> {
+    Box::pin(async move {
+        args.setup.check_root_privileges()?;
+        let run_mode = args.setup.run_mode();
+        let installation = Installation::new(args.setup.dir.as_deref());
+        let paths = installation.agent_paths();
+        let is_there = context.host.disk.exists(&paths.config).unwrap_or(false);
+        let token = join_token::read_join_token(
+            args.token.as_ref(),
+            args.token_file.as_deref(),
+            !is_there && args.method().is_none(),
+            context,
+        )?;
+        if is_there {
+            keep(&args, &paths, context).await?;
+        } else {
+            write(&args, &installation, &paths, context)?;
         }
-        RunMode::Foreground => {
-            let mut serving = Box::pin(daemon::run_agent(
-                RunArgs::new(paths.config.clone()),
-                context,
-            ));
-            tokio::select! {
-                ended = &mut serving => return ended,
-                reported = Box::pin(start(&args, run_mode, &installation, &paths, context)) => {
-                    if let Err(failure) = reported {
-                        print_error(&failure.to_string());
+        context.make_directory(&paths.state_dir, 0o700)?;
+        if let Some(token) = &token {
+            context.write_secret(&paths.state_dir, &paths.join_token_file(), token)?;
+        }
+        match run_mode {
+            RunMode::WriteFilesOnly => {
+                print_start_instructions(DaemonRole::Agent, &paths.config, context).map(|()| 0)
+            }
+            RunMode::Foreground => {
+                let mut serving = Box::pin(daemon::run_agent(
+                    RunArgs::new(paths.config.clone()),
+                    context,
+                ));
+                tokio::select! {
+                    ended = &mut serving => return ended,
+                    reported = Box::pin(start(&args, run_mode, &installation, &paths, context)) => {
+                        if let Err(failure) = reported {
+                            print_error(&failure.to_string());
+                        }
                     }
                 }
+                serving.await
             }
-            serving.await
+            RunMode::Systemd | RunMode::Background => {
+                start(&args, run_mode, &installation, &paths, context)
+                    .await
+                    .map(|()| 0)
+            }
         }
-        RunMode::Systemd | RunMode::Background => {
-            start(&args, run_mode, &installation, &paths, context)
-                .await
-                .map(|()| 0)
-        }
-    }
+    })
 }
 
 /// Reuses an existing configuration, rejecting one for a different trust domain.

@@ -7,6 +7,7 @@ use std::ffi::OsString;
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{Output, OutputFormat};
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::connect::ConnectArgs;
 use mintmark_client::failure::Failure;
 use mintmark_runtime::host::Host;
@@ -27,13 +28,15 @@ pub fn parse(arguments: &[OsString]) -> Option<RunArgs> {
     })
 }
 
-pub async fn run(args: RunArgs) -> Result<u8, Failure> {
-    let context = Context::new(
-        Host::os(),
-        Output::new(OutputFormat::Table),
-        ConnectArgs::default(),
-    );
-    run_agent(args, &context).await
+pub fn run(args: RunArgs) -> LocalBoxFuture<'static, Result<u8, Failure>> {
+    Box::pin(async move {
+        let context = Context::new(
+            Host::os(),
+            Output::new(OutputFormat::Table),
+            ConnectArgs::default(),
+        );
+        run_agent(args, &context).await
+    })
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use clap::{Subcommand, ValueEnum};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::record;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::context::decode_text;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -63,37 +64,39 @@ pub enum DaemonKindArg {
     Agent,
 }
 
-pub async fn run(command: ConfigCommand, context: &Context) -> Result<(), Failure> {
-    let ConfigCommand::Check { file, kind: given } = command;
-    // Read only once, because the file may be a pipe.
-    let content = context.read(&file)?;
-    if given.is_none() && export::is_export_config(&decode_text(&file, &content)?) {
-        export::check(&content, &file, context)?;
-        return report(&file, "export", &[], context);
-    }
-    let role = kind_of(&content, &file, given)?;
-    let mut warnings = match role {
-        DaemonRole::Server => check_server(&content, &file, context).await?,
-        DaemonRole::Agent => check_agent(&content, &file, context).await?,
-    };
-    warnings.extend(
-        context
-            .host
-            .outbound
-            .problems(&*context.host.disk)
-            .into_iter()
-            .map(|problem| {
-                let (what, fix) = problem.rsplit_once("; ").unwrap_or((&problem, ""));
-                Finding::new("configuration", Severity::Warning, what)
-                    .fix(fix)
-                    .with_reason(
-                        "a daemon with this shell's environment may be unable to reach other services",
-                    )
-                    .about(role.name())
-            }),
-    );
-    warnings.retain(|finding| finding.severity > Severity::Ok);
-    report(&file, role.name(), &warnings, context)
+pub fn run(command: ConfigCommand, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let ConfigCommand::Check { file, kind: given } = command;
+        // Read only once, because the file may be a pipe.
+        let content = context.read(&file)?;
+        if given.is_none() && export::is_export_config(&decode_text(&file, &content)?) {
+            export::check(&content, &file, context)?;
+            return report(&file, "export", &[], context);
+        }
+        let role = kind_of(&content, &file, given)?;
+        let mut warnings = match role {
+            DaemonRole::Server => check_server(&content, &file, context).await?,
+            DaemonRole::Agent => check_agent(&content, &file, context).await?,
+        };
+        warnings.extend(
+            context
+                .host
+                .outbound
+                .problems(&*context.host.disk)
+                .into_iter()
+                .map(|problem| {
+                    let (what, fix) = problem.rsplit_once("; ").unwrap_or((&problem, ""));
+                    Finding::new("configuration", Severity::Warning, what)
+                        .fix(fix)
+                        .with_reason(
+                            "a daemon with this shell's environment may be unable to reach other services",
+                        )
+                        .about(role.name())
+                }),
+        );
+        warnings.retain(|finding| finding.severity > Severity::Ok);
+        report(&file, role.name(), &warnings, context)
+    })
 }
 
 fn report(

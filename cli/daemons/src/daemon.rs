@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_runtime::daemon::{ParentProcess, log_format_from_file};
@@ -76,17 +77,20 @@ impl RunArgs {
 }
 
 /// Runs `mintmark server …` and returns the exit code.
-pub async fn run(command: ServerCommand, context: &Context) -> Result<u8, Failure> {
-    let args = match command {
-        ServerCommand::Run(args) => args,
-        ServerCommand::RootCertificate(args) => {
-            return root_certificate::run(&args, context).await.map(|()| 0);
-        }
-    };
-    let (path, parent) = (args.config.clone(), args.parent()?);
-    let ended = ca_server::run_with_config_file(context.host.clone(), path, parent).await;
-    let complain = |error: ca_server::RunError| args.complain(&error, error.exit_code(), context);
-    Ok(ended.map_or_else(complain, |()| 0))
+pub fn run(command: ServerCommand, context: &Context) -> LocalBoxFuture<'_, Result<u8, Failure>> {
+    Box::pin(async move {
+        let args = match command {
+            ServerCommand::Run(args) => args,
+            ServerCommand::RootCertificate(args) => {
+                return root_certificate::run(&args, context).await.map(|()| 0);
+            }
+        };
+        let (path, parent) = (args.config.clone(), args.parent()?);
+        let ended = ca_server::run_with_config_file(context.host.clone(), path, parent).await;
+        let complain =
+            |error: ca_server::RunError| args.complain(&error, error.exit_code(), context);
+        Ok(ended.map_or_else(complain, |()| 0))
+    })
 }
 
 /// Runs `mintmark agent run` and returns the exit code.

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::OutputFormat;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::dev_endpoints::{Endpoints, ServerEndpoint};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -49,29 +50,31 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const MOVES_MAX: u32 = 3;
 
 /// Runs `mintmark dev` and returns the exit code. With `--exec`, returns the command's exit code.
-pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
-    let started = tokio::time::Instant::now();
-    let (root, is_directory_temporary) = directory(&args, &context.host)?;
-    let layout = DevDirectory::new(root)?;
-    // Check before changing anything. This is checked again once the directory is locked.
-    let disk = &*context.host.disk;
-    let is_new = requested_cluster::load_existing_spec(&args, &layout, disk)?.is_none();
-    if is_new
-        && disk
-            .list(layout.root())
-            .is_ok_and(|names| !names.is_empty())
-    {
-        let root = layout.root().display();
-        print_note(&format!(
-            "{root} is not empty; the cluster's files are created next to the existing ones"
-        ));
-    }
-    let outcome = cluster(&args, &layout, is_directory_temporary, started, context).await;
-    if is_directory_temporary {
-        let logs_are_wanted = outcome.as_ref().is_err_and(Failure::daemon_logs_may_help);
-        remove(layout.root(), logs_are_wanted, &*context.host.disk);
-    }
-    outcome.map(Outcome::finish)
+pub fn run(args: DevArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, Failure>> {
+    Box::pin(async move {
+        let started = tokio::time::Instant::now();
+        let (root, is_directory_temporary) = directory(&args, &context.host)?;
+        let layout = DevDirectory::new(root)?;
+        // Check before changing anything. This is checked again once the directory is locked.
+        let disk = &*context.host.disk;
+        let is_new = requested_cluster::load_existing_spec(&args, &layout, disk)?.is_none();
+        if is_new
+            && disk
+                .list(layout.root())
+                .is_ok_and(|names| !names.is_empty())
+        {
+            let root = layout.root().display();
+            print_note(&format!(
+                "{root} is not empty; the cluster's files are created next to the existing ones"
+            ));
+        }
+        let outcome = cluster(&args, &layout, is_directory_temporary, started, context).await;
+        if is_directory_temporary {
+            let logs_are_wanted = outcome.as_ref().is_err_and(Failure::daemon_logs_may_help);
+            remove(layout.root(), logs_are_wanted, &*context.host.disk);
+        }
+        outcome.map(Outcome::finish)
+    })
 }
 
 async fn cluster(

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::Failure;
 use mintmark_client::installation::Installation;
 use mintmark_client::remote::RemoteCluster;
@@ -17,45 +18,49 @@ use crate::config::daemon_kind;
 use crate::dev_cluster::existing_cluster::ExistingDevCluster;
 
 /// Runs `mintmark doctor`.
-pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
-    let mut findings = Vec::new();
-    let is_remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?.is_some();
-    let dev = dev_cluster(&args, context).filter(|_| !is_remote);
-    if let Some(dev) = &dev
-        && dev.is_stopped(&context.host).await
-    {
-        return report_findings(
-            vec![development::stopped_cluster_finding(dev)],
-            args.fail_on,
-            context,
-        );
-    }
-    let mut configs = match is_remote {
-        // The local daemons do not belong to the remote cluster.
-        true => Vec::new(),
-        false => configs(context),
-    };
-    if !args.config.is_empty() {
-        // Use absolute paths, because the suggested commands may be run from a different directory.
-        let given = args.config.iter();
-        let given = given.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
-        let given = given.map(|path| Ok((daemon_kind(&path, None, context)?, path)));
-        configs = given.collect::<Result<_, Failure>>()?;
-    }
-    for (role, path) in &configs {
-        findings.extend(match role {
-            DaemonRole::Server => checks::check_server(path, context).await,
-            DaemonRole::Agent => checks::check_agent(path, context).await,
-        });
-    }
-    if configs.is_empty() {
-        // The server's configuration may be in a non-standard location.
-        findings.extend(check_selected_cluster(context).await?);
-    }
-    if dev.is_some() {
-        findings = development::collapse_production_findings(findings);
-    }
-    report_findings(findings, args.fail_on, context)
+pub fn run(args: DoctorArgs, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let mut findings = Vec::new();
+        let is_remote =
+            RemoteCluster::from_args_or_context(&context.args, &context.host)?.is_some();
+        let dev = dev_cluster(&args, context).filter(|_| !is_remote);
+        if let Some(dev) = &dev
+            && dev.is_stopped(&context.host).await
+        {
+            return report_findings(
+                vec![development::stopped_cluster_finding(dev)],
+                args.fail_on,
+                context,
+            );
+        }
+        let mut configs = match is_remote {
+            // The local daemons do not belong to the remote cluster.
+            true => Vec::new(),
+            false => configs(context),
+        };
+        if !args.config.is_empty() {
+            // Use absolute paths, because the suggested commands may be run from a different directory.
+            let given = args.config.iter();
+            let given =
+                given.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
+            let given = given.map(|path| Ok((daemon_kind(&path, None, context)?, path)));
+            configs = given.collect::<Result<_, Failure>>()?;
+        }
+        for (role, path) in &configs {
+            findings.extend(match role {
+                DaemonRole::Server => checks::check_server(path, context).await,
+                DaemonRole::Agent => checks::check_agent(path, context).await,
+            });
+        }
+        if configs.is_empty() {
+            // The server's configuration may be in a non-standard location.
+            findings.extend(check_selected_cluster(context).await?);
+        }
+        if dev.is_some() {
+            findings = development::collapse_production_findings(findings);
+        }
+        report_findings(findings, args.fail_on, context)
+    })
 }
 
 /// Returns the development cluster that `mintmark dev` created in the given directory, if any.

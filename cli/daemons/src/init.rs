@@ -14,6 +14,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::join_token;
 use mintmark_cli_common::output::print_error;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::{DaemonPaths, Installation};
 use mintmark_client::notice::print_note;
@@ -26,46 +27,48 @@ use crate::service::{RunMode, StartingDaemon, print_start_instructions};
 pub use self::args::InitArgs;
 
 /// Runs `mintmark init` and returns the exit code.
-pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
-    args.setup.check_root_privileges()?;
-    let run_mode = args.setup.run_mode();
-    let installation = Installation::new(args.setup.dir.as_deref());
-    let paths = installation.server_paths();
-    let is_there = context.host.disk.exists(&paths.config).unwrap_or(false);
-    let token = token(&args, !is_there, context)?;
-    if is_there {
-        let stays = match existing_config::reconcile_existing_config(&args, &paths, context)? {
-            true => "only its join target was updated",
-            false => "it is unchanged",
+pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, Failure>> {
+    Box::pin(async move {
+        args.setup.check_root_privileges()?;
+        let run_mode = args.setup.run_mode();
+        let installation = Installation::new(args.setup.dir.as_deref());
+        let paths = installation.server_paths();
+        let is_there = context.host.disk.exists(&paths.config).unwrap_or(false);
+        let token = token(&args, !is_there, context)?;
+        if is_there {
+            let stays = match existing_config::reconcile_existing_config(&args, &paths, context)? {
+                true => "only its join target was updated",
+                false => "it is unchanged",
+            };
+            let file = paths.config.display();
+            print_note(&format!("{file} already exists: {stays}"));
+        } else {
+            let answers = InitAnswers::collect(&args, context).await?;
+            server_config_file::write_server_config(&answers, &paths, run_mode, context)?;
+        }
+        // The token can be replaced until the server has joined, and is not read after that.
+        if let Some(token) = token {
+            context.make_directory(&paths.state_dir, 0o700)?;
+            context.write_secret(&paths.state_dir, &paths.join_token_file(), &token)?;
+        }
+        let report = InitReport {
+            args: &args,
+            installation: &installation,
+            context,
         };
-        let file = paths.config.display();
-        print_note(&format!("{file} already exists: {stays}"));
-    } else {
-        let answers = InitAnswers::collect(&args, context).await?;
-        server_config_file::write_server_config(&answers, &paths, run_mode, context)?;
-    }
-    // The token can be replaced until the server has joined, and is not read after that.
-    if let Some(token) = token {
-        context.make_directory(&paths.state_dir, 0o700)?;
-        context.write_secret(&paths.state_dir, &paths.join_token_file(), &token)?;
-    }
-    let report = InitReport {
-        args: &args,
-        installation: &installation,
-        context,
-    };
-    match run_mode {
-        RunMode::WriteFilesOnly => {
-            print_start_instructions(DaemonRole::Server, &paths.config, context).map(|()| 0)
+        match run_mode {
+            RunMode::WriteFilesOnly => {
+                print_start_instructions(DaemonRole::Server, &paths.config, context).map(|()| 0)
+            }
+            RunMode::Foreground => in_foreground(&report, &paths).await,
+            RunMode::Systemd | RunMode::Background => {
+                let mut service =
+                    StartingDaemon::start(DaemonRole::Server, run_mode, &paths, context).await?;
+                service.wait_until_ready(args.setup.wait).await?;
+                report.print_ready(service.pid()).await.map(|()| 0)
+            }
         }
-        RunMode::Foreground => in_foreground(&report, &paths).await,
-        RunMode::Systemd | RunMode::Background => {
-            let mut service =
-                StartingDaemon::start(DaemonRole::Server, run_mode, &paths, context).await?;
-            service.wait_until_ready(args.setup.wait).await?;
-            report.print_ready(service.pid()).await.map(|()| 0)
-        }
-    }
+    })
 }
 
 /// Reads the join token. It is optional if a configuration exists, since the server may already have joined.

@@ -10,6 +10,7 @@ use mintmark_backup::restore::RestoreReport;
 use mintmark_backup::restore::denials::LostDenial;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
@@ -39,14 +40,16 @@ pub struct RecoverArgs {
 }
 
 /// Runs `mintmark cluster recover`.
-pub async fn recover(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
-    let config = load_stopped_server_config(&args.config, context)?;
-    let report = from_survivor(&args, &config, context).await;
-    give_files_to_service_user(&config, &args.config, context)?;
-    match report? {
-        Some(report) => print_restore_report(&report, &args.config, context),
-        None => Ok(()),
-    }
+pub fn recover(args: RecoverArgs, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let config = load_stopped_server_config(&args.config, context)?;
+        let report = from_survivor(&args, &config, context).await;
+        give_files_to_service_user(&config, &args.config, context)?;
+        match report? {
+            Some(report) => print_restore_report(&report, &args.config, context),
+            None => Ok(()),
+        }
+    })
 }
 
 /// Returns no report for a dry run, which prints its own table.
@@ -81,49 +84,51 @@ async fn from_survivor(
 }
 
 /// Runs `mintmark cluster confirm-restore`.
-pub async fn confirm_restore(
-    client: &mut ClusterClient<Channel>,
-    lost_denials_args: &LostDenialsArgs,
-    context: &Context,
-) -> Result<(), Failure> {
-    let status = client.get_status(wire::GetStatusRequest {});
-    let status = send_request("get the status", status).await?;
-    let since = status
-        .hold
-        .map_or(status.started_at_ms, |hold| hold.since_ms);
-    let channel = context.args.connect_server(&context.host).await?;
-    let size = status.audit_size;
-    let period = lost_denials_args
-        .read_log_copy_with_server(channel.clone(), size, context)
-        .await?;
-    let keys = match period {
-        Some(_) => Vec::new(),
-        None => keys_at(channel).await?,
-    };
-    if lost_denials_args.is_dry_run() {
-        let denials = lost_denials_args.selected_denials(period.as_ref(), context)?;
-        let manual = preview(client, denials).await?;
-        return lost_denials_args.print_summary(period.as_ref(), &manual, keys.len(), context);
-    }
-    let since = Timestamp::from_unix_millis(since);
-    let denials = lost_denials_args.denials_to_repeat(period.as_ref(), since, keys, context)?;
-    let denials = denials.into_iter().map(wire::LostDenial::from);
-    let asked = wire::ConfirmRestoreRequest {
-        denials: denials.collect(),
-    };
-    let call = async |asked| client.confirm_restore(asked).await;
-    let confirmed = send_with_approval(context, "confirm the restore", asked, call).await?;
-    let left = confirmed.by_hand.into_iter().map(LostDenial::from);
-    let left: Vec<_> = left.collect();
-    let applied = confirmed.applied_denials;
-    let result = record! {
-        "epoch": confirmed.epoch => label("epoch");
-        "applied_denials": applied => label("denials"), text(format!("{applied} repeated"));
-    };
-    let next = "agents reconnect automatically: see `mintmark agent list`";
-    context
-        .output
-        .print_record(&with_remaining_steps(result, &left, next))
+pub fn confirm_restore<'a>(
+    client: &'a mut ClusterClient<Channel>,
+    lost_denials_args: &'a LostDenialsArgs,
+    context: &'a Context,
+) -> LocalBoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let status = client.get_status(wire::GetStatusRequest {});
+        let status = send_request("get the status", status).await?;
+        let since = status
+            .hold
+            .map_or(status.started_at_ms, |hold| hold.since_ms);
+        let channel = context.args.connect_server(&context.host).await?;
+        let size = status.audit_size;
+        let period = lost_denials_args
+            .read_log_copy_with_server(channel.clone(), size, context)
+            .await?;
+        let keys = match period {
+            Some(_) => Vec::new(),
+            None => keys_at(channel).await?,
+        };
+        if lost_denials_args.is_dry_run() {
+            let denials = lost_denials_args.selected_denials(period.as_ref(), context)?;
+            let manual = preview(client, denials).await?;
+            return lost_denials_args.print_summary(period.as_ref(), &manual, keys.len(), context);
+        }
+        let since = Timestamp::from_unix_millis(since);
+        let denials = lost_denials_args.denials_to_repeat(period.as_ref(), since, keys, context)?;
+        let denials = denials.into_iter().map(wire::LostDenial::from);
+        let asked = wire::ConfirmRestoreRequest {
+            denials: denials.collect(),
+        };
+        let call = async |asked| client.confirm_restore(asked).await;
+        let confirmed = send_with_approval(context, "confirm the restore", asked, call).await?;
+        let left = confirmed.by_hand.into_iter().map(LostDenial::from);
+        let left: Vec<_> = left.collect();
+        let applied = confirmed.applied_denials;
+        let result = record! {
+            "epoch": confirmed.epoch => label("epoch");
+            "applied_denials": applied => label("denials"), text(format!("{applied} repeated"));
+        };
+        let next = "agents reconnect automatically: see `mintmark agent list`";
+        context
+            .output
+            .print_record(&with_remaining_steps(result, &left, next))
+    })
 }
 
 /// Queries the server for the denials that it would be unable to replay exactly. Servers running release 0.3 do not

@@ -17,6 +17,7 @@ use mintmark_cli_common::bundle::fetch_bundle;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::print_error;
 use mintmark_cli_common::record;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::connect::{parse_address_flag, send_request};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::remote::RemoteCluster;
@@ -90,42 +91,44 @@ pub struct ExchangeArgs {
     command: Vec<OsString>,
 }
 
-pub async fn run(args: ExchangeArgs, context: &Context) -> Result<u8, Failure> {
-    let channel = args.connect(context).await?;
-    let bundle = fetch_bundle(channel.clone()).await?;
-    let audience = args.token_audience.clone();
-    let audience = audience.unwrap_or_else(|| format!("mintmark:{}", bundle.trust_domain));
-    let source = TokenSource::find(args.token_file.as_deref(), &audience, context)?;
-    let exchange = TokenExchange {
-        args: &args,
-        source: &source,
-        channel,
-        context,
-    };
-    let svid = exchange.run().await?;
-    if args.command.is_empty() {
-        let directory = args.write.clone().unwrap_or_default();
-        let folder = SvidFolder::at(directory, context);
-        return print(&svid, &folder.write(&svid)?, context);
-    }
-    let mut command = child::command(&args.command)?;
-    let mut supervisor = Supervisor::new()?;
-    let folder = match &args.write {
-        Some(directory) => SvidFolder::at(directory.clone(), context),
-        None => SvidFolder::temporary(context)?,
-    };
-    folder.set_variables(&mut command, &svid);
-    let outcome = match folder.write(&svid) {
-        Ok(_) => tokio::select! {
-            outcome = supervisor.run(command, &*context.host.disk) => outcome,
-            never = exchange.keep_renewed(&folder, &svid) => match never {},
-        },
-        Err(failure) => Err(failure),
-    };
-    if let Err(failure) = folder.remove_if_temporary() {
-        print_error(&failure.to_string());
-    }
-    outcome.map(Outcome::finish)
+pub fn run(args: ExchangeArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, Failure>> {
+    Box::pin(async move {
+        let channel = args.connect(context).await?;
+        let bundle = fetch_bundle(channel.clone()).await?;
+        let audience = args.token_audience.clone();
+        let audience = audience.unwrap_or_else(|| format!("mintmark:{}", bundle.trust_domain));
+        let source = TokenSource::find(args.token_file.as_deref(), &audience, context)?;
+        let exchange = TokenExchange {
+            args: &args,
+            source: &source,
+            channel,
+            context,
+        };
+        let svid = exchange.run().await?;
+        if args.command.is_empty() {
+            let directory = args.write.clone().unwrap_or_default();
+            let folder = SvidFolder::at(directory, context);
+            return print(&svid, &folder.write(&svid)?, context);
+        }
+        let mut command = child::command(&args.command)?;
+        let mut supervisor = Supervisor::new()?;
+        let folder = match &args.write {
+            Some(directory) => SvidFolder::at(directory.clone(), context),
+            None => SvidFolder::temporary(context)?,
+        };
+        folder.set_variables(&mut command, &svid);
+        let outcome = match folder.write(&svid) {
+            Ok(_) => tokio::select! {
+                outcome = supervisor.run(command, &*context.host.disk) => outcome,
+                never = exchange.keep_renewed(&folder, &svid) => match never {},
+            },
+            Err(failure) => Err(failure),
+        };
+        if let Err(failure) = folder.remove_if_temporary() {
+            print_error(&failure.to_string());
+        }
+        outcome.map(Outcome::finish)
+    })
 }
 
 impl ExchangeArgs {

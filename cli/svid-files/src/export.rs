@@ -11,6 +11,7 @@ use clap::Args;
 use futures_util::future::{join_all, try_join_all};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::shell::quote_path;
@@ -136,57 +137,60 @@ pub fn check(content: &[u8], path: &Path, context: &Context) -> Result<(), Failu
     check_directories(&targets.collect::<Result<Vec<_>, _>>()?)
 }
 
-pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
-    let wishes = match &args.config {
-        None => vec![args.export_spec],
-        Some(path) => {
-            let file: File = config::load(&*context.host.disk, path)
-                .map_err(|e| wrong("the file").with_cause(&e))?;
-            file.export
-        }
-    };
-    let others = wishes.len() > 1;
-    let (targets, mut failures) = usable(wishes, context);
-    if targets.is_empty()
-        && let Some(failure) = failures.pop()
-    {
-        return Err(failure);
-    }
-    for failure in &failures {
-        print_note(&format!(
-            "{failure}\nthe other exports continue without this one"
-        ));
-    }
-    check_directories(&targets)?;
-    let source = x509_source(context)?;
-    let reports: Vec<_> = targets
-        .iter()
-        .map(|target| {
-            move |update: &X509Update, paths: &[String]| report(target, update, paths, context)
-        })
-        .collect();
-    let keepers = targets.iter().zip(&reports);
-    let keepers = keepers.map(|(target, report)| SvidFileUpdater::new(target, report, context));
-    if args.once {
-        let limit = args.timeout;
-        let late = || late(limit);
-        let once = keepers.map(|keeper| keeper.write_once(source.watch(), limit.duration(), late));
-        // One failure must not block the other exports.
-        let mut failed = join_all(once).await.into_iter().filter_map(Result::err);
-        // Errors for skipped exports have already been printed.
-        let first = failures.pop().or_else(|| failed.next());
-        failed.for_each(|failure| print_note(&failure.to_string()));
-        return first.map_or(Ok(()), Err);
-    }
-    let kept = keepers.map(|keeper| {
-        let keeper = if others {
-            keeper.retry_first_write()
-        } else {
-            keeper
+pub fn run(args: ExportArgs, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let wishes = match &args.config {
+            None => vec![args.export_spec],
+            Some(path) => {
+                let file: File = config::load(&*context.host.disk, path)
+                    .map_err(|e| wrong("the file").with_cause(&e))?;
+                file.export
+            }
         };
-        keeper.run(source.watch())
-    });
-    try_join_all(kept).await.map(drop)
+        let others = wishes.len() > 1;
+        let (targets, mut failures) = usable(wishes, context);
+        if targets.is_empty()
+            && let Some(failure) = failures.pop()
+        {
+            return Err(failure);
+        }
+        for failure in &failures {
+            print_note(&format!(
+                "{failure}\nthe other exports continue without this one"
+            ));
+        }
+        check_directories(&targets)?;
+        let source = x509_source(context)?;
+        let reports: Vec<_> = targets
+            .iter()
+            .map(|target| {
+                move |update: &X509Update, paths: &[String]| report(target, update, paths, context)
+            })
+            .collect();
+        let keepers = targets.iter().zip(&reports);
+        let keepers = keepers.map(|(target, report)| SvidFileUpdater::new(target, report, context));
+        if args.once {
+            let limit = args.timeout;
+            let late = || late(limit);
+            let once =
+                keepers.map(|keeper| keeper.write_once(source.watch(), limit.duration(), late));
+            // One failure must not block the other exports.
+            let mut failed = join_all(once).await.into_iter().filter_map(Result::err);
+            // Errors for skipped exports have already been printed.
+            let first = failures.pop().or_else(|| failed.next());
+            failed.for_each(|failure| print_note(&failure.to_string()));
+            return first.map_or(Ok(()), Err);
+        }
+        let kept = keepers.map(|keeper| {
+            let keeper = if others {
+                keeper.retry_first_write()
+            } else {
+                keeper
+            };
+            keeper.run(source.watch())
+        });
+        try_join_all(kept).await.map(drop)
+    })
 }
 
 /// Separates valid exports from invalid ones, so that a problem with one export, such as an owner account deleted along

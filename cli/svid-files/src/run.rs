@@ -14,6 +14,7 @@ use std::ffi::OsString;
 use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::print_error;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::secret::SecretBytes;
 
@@ -53,19 +54,21 @@ pub struct RunArgs {
     command: Vec<OsString>,
 }
 
-pub async fn run(args: RunArgs, context: &Context) -> Result<u8, Failure> {
-    let bindings = args.secrets.iter().chain(&args.files);
-    secret_binding::check_distinct(bindings.clone());
-    let products = secret_binding::products(bindings);
-    let outcome = if products.is_empty() {
-        run_with_secrets(&args, None, context).await
-    } else {
-        let mut session = OpenBaoSession::log_in(&args.openbao, &products, context).await?;
-        let outcome = run_with_secrets(&args, Some(&mut session), context).await;
-        session.log_out().await;
-        outcome
-    };
-    outcome.map(Outcome::finish)
+pub fn run(args: RunArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, Failure>> {
+    Box::pin(async move {
+        let bindings = args.secrets.iter().chain(&args.files);
+        secret_binding::check_distinct(bindings.clone());
+        let products = secret_binding::products(bindings);
+        let outcome = if products.is_empty() {
+            run_with_secrets(&args, None, context).await
+        } else {
+            let mut session = OpenBaoSession::log_in(&args.openbao, &products, context).await?;
+            let outcome = run_with_secrets(&args, Some(&mut session), context).await;
+            session.log_out().await;
+            outcome
+        };
+        outcome.map(Outcome::finish)
+    })
 }
 
 async fn run_with_secrets(

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
@@ -32,37 +33,39 @@ pub async fn run_with_input(
 ///
 /// # Errors
 /// As for [`run_with_input`].
-pub async fn run_with_environment(
-    program: &Path,
-    arguments: &[&str],
-    variables: &BTreeMap<String, String>,
-    stdin_bytes: &[u8],
+pub fn run_with_environment<'a>(
+    program: &'a Path,
+    arguments: &'a [&'a str],
+    variables: &'a BTreeMap<String, String>,
+    stdin_bytes: &'a [u8],
     timeout: Duration,
-) -> io::Result<Vec<u8>> {
-    let mut command = Command::new(program);
-    command.args(arguments).env_clear().kill_on_drop(true);
-    command.envs(variables);
-    // Otherwise mimalloc reserves a gigabyte at startup, which the child could fill without hitting its limit.
-    command.env("MIMALLOC_ARENA_RESERVE", "0");
-    command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command.stderr(Stdio::null()).spawn()?;
-    let answered = async {
-        let (input, output) = (child.stdin.take(), child.stdout.take());
-        if let Some(mut input) = input {
-            input.write_all(stdin_bytes).await?;
-        }
-        let mut answer = Vec::new();
-        if let Some(output) = output {
-            output.take(ANSWER_MAX).read_to_end(&mut answer).await?;
-        }
-        let status = child.wait().await?;
-        match status.success() {
-            true => Ok(answer),
-            false => Err(io::Error::other(format!("it failed with {status}"))),
-        }
-    };
-    let answered = tokio::time::timeout(timeout, answered).await;
-    answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+) -> BoxFuture<'a, io::Result<Vec<u8>>> {
+    Box::pin(async move {
+        let mut command = Command::new(program);
+        command.args(arguments).env_clear().kill_on_drop(true);
+        command.envs(variables);
+        // Otherwise mimalloc reserves a gigabyte at startup, which the child could fill without hitting its limit.
+        command.env("MIMALLOC_ARENA_RESERVE", "0");
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.stderr(Stdio::null()).spawn()?;
+        let answered = async {
+            let (input, output) = (child.stdin.take(), child.stdout.take());
+            if let Some(mut input) = input {
+                input.write_all(stdin_bytes).await?;
+            }
+            let mut answer = Vec::new();
+            if let Some(output) = output {
+                output.take(ANSWER_MAX).read_to_end(&mut answer).await?;
+            }
+            let status = child.wait().await?;
+            match status.success() {
+                true => Ok(answer),
+                false => Err(io::Error::other(format!("it failed with {status}"))),
+            }
+        };
+        let answered = tokio::time::timeout(timeout, answered).await;
+        answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    })
 }
 
 #[cfg(test)]

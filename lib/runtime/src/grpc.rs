@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
@@ -250,30 +251,38 @@ impl GrpcServer {
 
     /// Accepts connections until draining starts. Open connections keep running in `tasks`, hold a drain guard, and
     /// close when the drain ends.
-    pub async fn serve(self, mut listener: Box<dyn Listener>, tasks: &Tasks, drain: DrainWatch) {
-        let admission = ConnectionAdmission::new(&self.limits.connections, self.metrics.clone());
-        let shared = Arc::new(ListenerContext {
-            routes: self.routes.prepare(),
-            http1_router: self.http1_router,
-            limits: self.limits,
-            tls: self.tls,
-            entropy: self.entropy,
-            metrics: self.metrics,
-            tasks: tasks.clone(),
-            drain: drain.clone(),
-        });
-        let handshake = shared.tls.is_some();
-        accept_loop(
-            &mut *listener,
-            &admission,
-            handshake,
-            &drain,
-            |stream, peer, place| {
-                let connection = Arc::clone(&shared).connection(stream, peer, place);
-                tasks.spawn_isolated("grpc connection", connection);
-            },
-        )
-        .await;
+    pub fn serve(
+        self,
+        mut listener: Box<dyn Listener>,
+        tasks: &Tasks,
+        drain: DrainWatch,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let admission =
+                ConnectionAdmission::new(&self.limits.connections, self.metrics.clone());
+            let shared = Arc::new(ListenerContext {
+                routes: self.routes.prepare(),
+                http1_router: self.http1_router,
+                limits: self.limits,
+                tls: self.tls,
+                entropy: self.entropy,
+                metrics: self.metrics,
+                tasks: tasks.clone(),
+                drain: drain.clone(),
+            });
+            let handshake = shared.tls.is_some();
+            accept_loop(
+                &mut *listener,
+                &admission,
+                handshake,
+                &drain,
+                |stream, peer, place| {
+                    let connection = Arc::clone(&shared).connection(stream, peer, place);
+                    tasks.spawn_isolated("grpc connection", connection);
+                },
+            )
+            .await;
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::response::IntoResponse as _;
 use axum::routing::get;
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -99,24 +100,31 @@ impl HttpServer {
 
     /// Accepts connections until draining starts. Open connections keep running in `tasks`, hold a drain guard, and are
     /// closed when the drain ends.
-    pub async fn serve(self, mut listener: Box<dyn Listener>, tasks: &Tasks, drain: DrainWatch) {
-        let admission = ConnectionAdmission::new(&self.limits, self.metrics.clone());
-        let handshake = self.tls.is_some();
-        let shared = Arc::new((self, drain.clone()));
-        accept_loop(
-            &mut *listener,
-            &admission,
-            handshake,
-            &drain,
-            |stream, peer, place| {
-                let shared = Arc::clone(&shared);
-                tasks.spawn_isolated("http connection", async move {
-                    let (server, drain) = &*shared;
-                    server.connection(stream, peer, place, drain).await;
-                });
-            },
-        )
-        .await;
+    pub fn serve(
+        self,
+        mut listener: Box<dyn Listener>,
+        tasks: &Tasks,
+        drain: DrainWatch,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let admission = ConnectionAdmission::new(&self.limits, self.metrics.clone());
+            let handshake = self.tls.is_some();
+            let shared = Arc::new((self, drain.clone()));
+            accept_loop(
+                &mut *listener,
+                &admission,
+                handshake,
+                &drain,
+                |stream, peer, place| {
+                    let shared = Arc::clone(&shared);
+                    tasks.spawn_isolated("http connection", async move {
+                        let (server, drain) = &*shared;
+                        server.connection(stream, peer, place, drain).await;
+                    });
+                },
+            )
+            .await;
+        })
     }
 
     async fn connection(

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsConnector};
@@ -54,15 +55,17 @@ impl fmt::Debug for TlsStream {
 ///
 /// # Errors
 /// Returns `TimedOut`, or `InvalidData` wrapping a [`rustls::Error`].
-pub async fn accept(
+pub fn accept(
     stream: BoxStream,
     config: Arc<ServerConfig>,
     handshake_timeout: Duration,
-) -> io::Result<TlsServerStream> {
-    let started = tokio::time::Instant::now();
-    let hello = read_client_hello(stream, handshake_timeout).await?;
-    let remaining = handshake_timeout.saturating_sub(started.elapsed());
-    answer_client_hello(hello, config, remaining).await
+) -> BoxFuture<'static, io::Result<TlsServerStream>> {
+    Box::pin(async move {
+        let started = tokio::time::Instant::now();
+        let hello = read_client_hello(stream, handshake_timeout).await?;
+        let remaining = handshake_timeout.saturating_sub(started.elapsed());
+        answer_client_hello(hello, config, remaining).await
+    })
 }
 
 /// The first half of [`accept`], which involves no cryptography.
@@ -94,19 +97,21 @@ pub(crate) async fn answer_client_hello(
 ///
 /// # Errors
 /// Returns `TimedOut`, or `InvalidData` wrapping a [`rustls::Error`].
-pub async fn connect(
+pub fn connect(
     stream: BoxStream,
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
     handshake_timeout: Duration,
-) -> io::Result<TlsClientStream> {
-    let handshake = TlsConnector::from(config).connect(name, stream);
-    let stream = within(handshake_timeout, handshake).await?;
-    let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
-    Ok(TlsStream {
-        stream: Box::new(stream),
-        peer_certificates,
-        tls_exporter,
+) -> BoxFuture<'static, io::Result<TlsClientStream>> {
+    Box::pin(async move {
+        let handshake = TlsConnector::from(config).connect(name, stream);
+        let stream = within(handshake_timeout, handshake).await?;
+        let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
+        Ok(TlsStream {
+            stream: Box::new(stream),
+            peer_certificates,
+            tls_exporter,
+        })
     })
 }
 

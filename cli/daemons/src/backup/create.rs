@@ -8,6 +8,7 @@ use mintmark_backup::age::AgeRecipient;
 use mintmark_backup::file::NewBackupFile;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
@@ -27,49 +28,56 @@ fn check_recipient(text: &str) -> Result<(), Failure> {
     })
 }
 
-pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Result<(), Failure> {
-    recipients
-        .iter()
-        .try_for_each(|text| check_recipient(text))?;
-    let unwritable = |error: &io::Error| {
-        let what = format!("cannot write {}", file.display());
-        let failure = Failure::new("MM-3416", Exit::Failure, what).with_cause(error);
-        if error.kind() == io::ErrorKind::AlreadyExists {
-            return failure
-                .with_next_step("choose another name: the existing file may be an older backup");
+pub fn create<'a>(
+    file: &'a Path,
+    recipients: &'a [String],
+    context: &'a Context,
+) -> LocalBoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        recipients
+            .iter()
+            .try_for_each(|text| check_recipient(text))?;
+        let unwritable = |error: &io::Error| {
+            let what = format!("cannot write {}", file.display());
+            let failure = Failure::new("MM-3416", Exit::Failure, what).with_cause(error);
+            if error.kind() == io::ErrorKind::AlreadyExists {
+                return failure.with_next_step(
+                    "choose another name: the existing file may be an older backup",
+                );
+            }
+            failure.with_next_step("check the directory's permissions and free space")
+        };
+        let disk = context.host.disk.clone();
+        let mut new = NewBackupFile::create(disk, file).map_err(|error| unwritable(&error))?;
+        let mut client = ClusterClient::new(context.args.connect_server(&context.host).await?);
+        let status = client.get_status(wire::GetStatusRequest {});
+        let status = send_request("get the status", status).await?;
+        let asked = wire::CreateBackupRequest {
+            recipients: recipients.to_vec(),
+        };
+        let call = async |asked| client.create_backup(asked).await;
+        let mut pieces = send_with_approval(context, "create a backup", asked, call).await?;
+        let (bar, mut bytes) = (progress(), 0_u64);
+        loop {
+            let piece = pieces.message().await;
+            let piece = piece.map_err(|status| Failure::from_status("create a backup", &status))?;
+            let Some(piece) = piece else { break };
+            bytes = bytes.saturating_add(piece.data.len() as u64);
+            bar.set_length(piece.total);
+            bar.set_position(piece.done);
+            new.write(&piece.data)
+                .await
+                .map_err(|error| unwritable(&error))?;
         }
-        failure.with_next_step("check the directory's permissions and free space")
-    };
-    let disk = context.host.disk.clone();
-    let mut new = NewBackupFile::create(disk, file).map_err(|error| unwritable(&error))?;
-    let mut client = ClusterClient::new(context.args.connect_server(&context.host).await?);
-    let status = client.get_status(wire::GetStatusRequest {});
-    let status = send_request("get the status", status).await?;
-    let asked = wire::CreateBackupRequest {
-        recipients: recipients.to_vec(),
-    };
-    let call = async |asked| client.create_backup(asked).await;
-    let mut pieces = send_with_approval(context, "create a backup", asked, call).await?;
-    let (bar, mut bytes) = (progress(), 0_u64);
-    loop {
-        let piece = pieces.message().await;
-        let piece = piece.map_err(|status| Failure::from_status("create a backup", &status))?;
-        let Some(piece) = piece else { break };
-        bytes = bytes.saturating_add(piece.data.len() as u64);
-        bar.set_length(piece.total);
-        bar.set_position(piece.done);
-        new.write(&piece.data)
-            .await
-            .map_err(|error| unwritable(&error))?;
-    }
-    new.finish().await.map_err(|error| unwritable(&error))?;
-    bar.finish_and_clear();
-    let (file, pin) = (file.display(), hex::encode(status.trust_domain_key_pin));
-    context.output.print_record(&record! {
-        "file": file.to_string() => label("written");
-        "bytes": bytes => label("bytes");
-        "trust_domain_key_pin": pin;
-        _: format!("verify it: `mintmark backup verify {file} --key-file KEY_FILE --pin {pin}`") => label("next");
+        new.finish().await.map_err(|error| unwritable(&error))?;
+        bar.finish_and_clear();
+        let (file, pin) = (file.display(), hex::encode(status.trust_domain_key_pin));
+        context.output.print_record(&record! {
+            "file": file.to_string() => label("written");
+            "bytes": bytes => label("bytes");
+            "trust_domain_key_pin": pin;
+            _: format!("verify it: `mintmark backup verify {file} --key-file KEY_FILE --pin {pin}`") => label("next");
+        })
     })
 }
 

@@ -9,6 +9,7 @@ use mintmark_backup::content::VerifiedBackup;
 use mintmark_backup::restore::ExaminedBackup;
 use mintmark_backup::restore::log_copy::LostPeriod;
 use mintmark_cli_common::context::Context;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_identity::statement::TrustDomainKeyPin;
@@ -36,61 +37,63 @@ pub struct RestoreArgs {
     force: bool,
 }
 
-pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
-    let (path, lost) = (args.config, args.lost);
-    let config = load_stopped_server_config(&path, context)?;
-    let backup = args.opening.load_keys(context)?;
-    backup.check_rereadable()?;
-    let ExaminedBackup {
-        verified,
-        last_leaves,
-    } = backup.verify().await?;
-    let period = lost.read_log_copy(verified.state.audit_size(), &last_leaves, context)?;
-    if backup.pin.is_none() {
-        check_origin(&verified, &config, period.as_ref())?;
-    }
-    let restorable =
-        restore::check_trust_domain(verified, &config).map_err(|error| restore_failure(&error))?;
-    let VerifiedBackup { state, pin, .. } = restorable.contents();
-    if !args.force {
-        let checked = check_no_server_runs(context, state, &config, *pin, None).await;
-        checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
-    }
-    let is_superseded = warn_of_later_authority(state, period.as_ref());
-    if let Some(notice) = restore_notice(state, is_superseded, context.now()) {
-        print_note(&notice);
-    }
-    let taken_epoch = period.as_ref().map_or(0, |period| period.last_epoch);
-    if taken_epoch != 0 {
-        print_note(
-            "the cluster has already been restored since this backup was created. The `by hand` steps from that \
-             restore still apply",
+pub fn restore(args: RestoreArgs, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let (path, lost) = (args.config, args.lost);
+        let config = load_stopped_server_config(&path, context)?;
+        let backup = args.opening.load_keys(context)?;
+        backup.check_rereadable()?;
+        let ExaminedBackup {
+            verified,
+            last_leaves,
+        } = backup.verify().await?;
+        let period = lost.read_log_copy(verified.state.audit_size(), &last_leaves, context)?;
+        if backup.pin.is_none() {
+            check_origin(&verified, &config, period.as_ref())?;
+        }
+        let restorable = restore::check_trust_domain(verified, &config)
+            .map_err(|error| restore_failure(&error))?;
+        let VerifiedBackup { state, pin, .. } = restorable.contents();
+        if !args.force {
+            let checked = check_no_server_runs(context, state, &config, *pin, None).await;
+            checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
+        }
+        let is_superseded = warn_of_later_authority(state, period.as_ref());
+        if let Some(notice) = restore_notice(state, is_superseded, context.now()) {
+            print_note(&notice);
+        }
+        let taken_epoch = period.as_ref().map_or(0, |period| period.last_epoch);
+        if taken_epoch != 0 {
+            print_note(
+                "the cluster has already been restored since this backup was created. The `by hand` steps from that \
+                 restore still apply",
+            );
+        }
+        // Operators delete their data after a successful dry run, so all checks that do not require an empty directory must
+        // run before this point.
+        if lost.is_dry_run() {
+            return lost.print_dry_run(period.as_ref(), state, context);
+        }
+        let denials = lost.denials_to_repeat(
+            period.as_ref(),
+            state.last_command_time(),
+            api_key_ids(state),
+            context,
+        )?;
+        let open = || backup.open();
+        let report = restore::restore_from_backup(
+            &context.host,
+            &config,
+            open,
+            restorable,
+            &denials,
+            taken_epoch,
         );
-    }
-    // Operators delete their data after a successful dry run, so all checks that do not require an empty directory must
-    // run before this point.
-    if lost.is_dry_run() {
-        return lost.print_dry_run(period.as_ref(), state, context);
-    }
-    let denials = lost.denials_to_repeat(
-        period.as_ref(),
-        state.last_command_time(),
-        api_key_ids(state),
-        context,
-    )?;
-    let open = || backup.open();
-    let report = restore::restore_from_backup(
-        &context.host,
-        &config,
-        open,
-        restorable,
-        &denials,
-        taken_epoch,
-    );
-    let report = Box::pin(report).await;
-    give_files_to_service_user(&config, &path, context)?;
-    let report = report.map_err(|error| restore_failure(&error))?;
-    print_restore_report(&report, &path, context)
+        let report = Box::pin(report).await;
+        give_files_to_service_user(&config, &path, context)?;
+        let report = report.map_err(|error| restore_failure(&error))?;
+        print_restore_report(&report, &path, context)
+    })
 }
 
 pub fn api_key_ids(state: &State) -> Vec<String> {

@@ -115,14 +115,19 @@ impl HttpClient {
     ///
     /// # Errors
     /// [`HttpError`] if no complete response is received.
-    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        match tokio::time::timeout(self.timeout, self.exchange(request)).await {
-            Ok(answer) => answer,
-            Err(_) => Err(HttpError::TimedOut {
-                target: self.target.to_string(),
-                limit: self.timeout,
-            }),
-        }
+    pub fn send(
+        &self,
+        request: Request<Bytes>,
+    ) -> BoxFuture<'_, Result<Response<Bytes>, HttpError>> {
+        Box::pin(async move {
+            match tokio::time::timeout(self.timeout, self.exchange(request)).await {
+                Ok(answer) => answer,
+                Err(_) => Err(HttpError::TimedOut {
+                    target: self.target.to_string(),
+                    limit: self.timeout,
+                }),
+            }
+        })
     }
 
     async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use ::http::{HeaderMap, Request, StatusCode};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
@@ -36,17 +37,19 @@ impl HttpClient {
     ///
     /// # Errors
     /// [`HttpError`] if there is no response.
-    pub async fn send_streamed(
+    pub fn send_streamed(
         &self,
         request: Request<Bytes>,
-    ) -> Result<StreamedResponse, HttpError> {
-        match tokio::time::timeout(self.timeout, self.begin(request)).await {
-            Ok(begun) => begun,
-            Err(_) => Err(HttpError::TimedOut {
-                target: self.target.to_string(),
-                limit: self.timeout,
-            }),
-        }
+    ) -> BoxFuture<'_, Result<StreamedResponse, HttpError>> {
+        Box::pin(async move {
+            match tokio::time::timeout(self.timeout, self.begin(request)).await {
+                Ok(begun) => begun,
+                Err(_) => Err(HttpError::TimedOut {
+                    target: self.target.to_string(),
+                    limit: self.timeout,
+                }),
+            }
+        })
     }
 
     async fn begin(&self, request: Request<Bytes>) -> Result<StreamedResponse, HttpError> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ::http::{Method, Request, Response, StatusCode, Uri, header};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mintmark_identity::entropy::draw_u64;
 use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
@@ -136,31 +137,33 @@ impl<'a> WebRequest<'a> {
     ///
     /// # Errors
     /// Returns a [`WebError`] if no response is received. An HTTP error status is returned as a normal response.
-    pub async fn send(self) -> Result<Response<Bytes>, WebError> {
-        let (host, started, mut backoff) = (&self.client.host, Instant::now(), BACKOFF);
-        let mut outcome = Box::pin(self.follow_redirects()).await;
-        for _ in 1..self.retries.attempts {
-            let requested = match &outcome {
-                Ok(response) if is_temporary_status(response.status()) => {
-                    retry_after(response.headers(), host.clock.now())
+    pub fn send(self) -> BoxFuture<'a, Result<Response<Bytes>, WebError>> {
+        Box::pin(async move {
+            let (host, started, mut backoff) = (&self.client.host, Instant::now(), BACKOFF);
+            let mut outcome = Box::pin(self.follow_redirects()).await;
+            for _ in 1..self.retries.attempts {
+                let requested = match &outcome {
+                    Ok(response) if is_temporary_status(response.status()) => {
+                        retry_after(response.headers(), host.clock.now())
+                    }
+                    Err(error) if error.is_temporary() => None,
+                    _ => break,
+                };
+                let delay = backoff.next_delay(draw_u64(&*host.entropy));
+                let delay = delay.max(requested.unwrap_or_default());
+                let remaining = self.retries.within.saturating_sub(started.elapsed());
+                if delay >= remaining {
+                    break;
                 }
-                Err(error) if error.is_temporary() => None,
-                _ => break,
-            };
-            let delay = backoff.next_delay(draw_u64(&*host.entropy));
-            let delay = delay.max(requested.unwrap_or_default());
-            let remaining = self.retries.within.saturating_sub(started.elapsed());
-            if delay >= remaining {
-                break;
+                tokio::time::sleep(delay).await;
+                let attempt = Box::pin(self.follow_redirects());
+                match tokio::time::timeout(remaining.saturating_sub(delay), attempt).await {
+                    Ok(next) => outcome = next,
+                    Err(_) => break,
+                }
             }
-            tokio::time::sleep(delay).await;
-            let attempt = Box::pin(self.follow_redirects());
-            match tokio::time::timeout(remaining.saturating_sub(delay), attempt).await {
-                Ok(next) => outcome = next,
-                Err(_) => break,
-            }
-        }
-        outcome
+            outcome
+        })
     }
 
     async fn follow_redirects(&self) -> Result<Response<Bytes>, WebError> {
