@@ -22,7 +22,7 @@ mod sinks;
 mod startup;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ca_server_api::cluster::removal;
@@ -38,6 +38,7 @@ use mintmark_runtime::readiness::Readiness;
 use mintmark_runtime::task::Tasks;
 use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_signer::kek::KekError;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use self::error::{RunError, StartError};

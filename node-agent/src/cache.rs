@@ -7,11 +7,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use mintmark_identity::{clock::Timestamp, entry::EntryId, selector::Selectors};
 use mintmark_runtime::task::periodic::LoopWaker;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use self::{
@@ -143,12 +144,7 @@ impl AgentCache {
 
     /// Gives access to the running and failed issuance attempts.
     pub fn with_progress<R>(&self, access: impl FnOnce(&mut IssuanceProgress) -> R) -> R {
-        access(
-            &mut self
-                .with_issue_progress
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        access(&mut self.with_issue_progress.lock())
     }
 
     /// Returns an entry's last issuance failure, if it is unresolved.
@@ -178,7 +174,7 @@ struct RequestCounts {
 
 impl SvidRequests {
     fn lock(&self) -> MutexGuard<'_, RequestCounts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 }
 

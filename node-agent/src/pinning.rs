@@ -6,7 +6,7 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,6 +22,7 @@ use mintmark_runtime::{
     grpc::{ChannelOptions, DialTarget, create_channel},
     network::Address,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
@@ -133,10 +134,7 @@ impl PinnedTrustDomainKey {
     }
 
     fn known(&self) -> StoredPin {
-        self.known
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.known.lock().clone()
     }
 
     /// The pin, if one is known.
@@ -184,7 +182,7 @@ impl PinnedTrustDomainKey {
         let by_other_key = Mutex::new(None);
         let judge = |server: &Address, error: &StatementError| {
             if let Some(error) = error.clone_if_signed_by_other_key() {
-                *by_other_key.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+                *by_other_key.lock() = Some(error);
             }
             if matches!(error, StatementError::BundleUnchanged) {
                 tracing::info!(%server, "the server's statement does not change the bundle");
@@ -205,9 +203,7 @@ impl PinnedTrustDomainKey {
             // An error from an unreachable server must not hide the fact that other servers use a different key, which
             // requires operator action.
             let other = by_other_key.into_inner();
-            return Err(other
-                .unwrap_or_else(PoisonError::into_inner)
-                .unwrap_or(error));
+            return Err(other.unwrap_or(error));
         }
         tracing::info!("updated the bundle from a statement signed by the trust-domain key");
         trust.save().await;
@@ -320,7 +316,7 @@ impl PinnedTrustDomainKey {
         if has_known_key || statement.trust.shares_authority_with(current_trust) {
             return false;
         }
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = StoredPin::default();
+        *self.known.lock() = StoredPin::default();
         self.kept.forget();
         self.remember(&statement).await;
         true
@@ -404,7 +400,7 @@ impl PinnedTrustDomainKey {
         };
         let bytes = serde_json::to_vec_pretty(&known).unwrap_or_default();
         {
-            let mut present = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut present = self.known.lock();
             // Another task may have stored a later statement, and the position must never move backward.
             if (known.epoch, known.sequence) < (present.epoch, present.sequence) {
                 return;

@@ -5,11 +5,7 @@
 //! - Connections are re-established when the agent's SVID changes.
 //! - Calls and the update stream use the same server.
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_proto::mintmark::agent::v1::agent_client::AgentClient;
@@ -21,6 +17,7 @@ use mintmark_runtime::{
     task::periodic::LoopWaker,
     tls::ClientConfigSource,
 };
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status, transport::Channel};
 
@@ -137,7 +134,7 @@ impl ServerClient {
     }
 
     fn with<R>(&self, look: impl FnOnce(&mut KnownServers) -> R) -> R {
-        look(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner))
+        look(&mut self.known.lock())
     }
 
     /// Reorders the servers, and records a failover if the preferred server changed.

@@ -9,7 +9,7 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -30,6 +30,7 @@ use mintmark_runtime::{
     disk::{Disk, MODE_PUBLIC},
     sleep::sleep_or_forever,
 };
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -183,7 +184,7 @@ impl ServerTrust {
     /// Adopts a verified bundle unless a newer bundle has already been received. Concurrent responses can arrive out of
     /// order, and servers may lag.
     pub fn update(&self, trust: Arc<ClusterAuthorities>) -> BundleUpdateOutcome {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.told.lock();
         let sequence = trust.bundle().sequence.unwrap_or(0);
         if sequence < *told {
             return BundleUpdateOutcome::Older;
@@ -201,7 +202,7 @@ impl ServerTrust {
     /// Returns true if a newer bundle has already been received.
     #[must_use]
     pub fn is_outdated(&self, bundle: &Bundle) -> bool {
-        let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let told = self.told.lock();
         bundle.sequence.unwrap_or(0) < *told
     }
 
@@ -248,7 +249,7 @@ impl ServerTrust {
         let document = present.to_document();
         let (disk, file) = (Arc::clone(&self.disk), self.file.clone());
         let given = {
-            let given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
+            let given = self.given.lock();
             given.clone()
         };
         let kept = self
@@ -262,7 +263,7 @@ impl ServerTrust {
             tracing::error!(code = %code::DISK, %error, "failed to save the trust bundle");
             return false;
         }
-        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.given.lock() = None;
         *on_disk = Some(present);
         true
     }

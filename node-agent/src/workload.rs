@@ -7,7 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::workload_selectors::SELECTOR_KINDS;
 use mintmark_runtime::unix::UnixPeer;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::attestor::{
@@ -81,10 +82,7 @@ impl WorkloadAttestors {
     }
 
     fn places(&self, whose: (u32, Option<u32>), count: usize) -> Arc<Semaphore> {
-        let mut turns = self
-            .attestation_slots
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut turns = self.attestation_slots.lock();
         turns.retain(|_, places| Arc::strong_count(places) > 1);
         let places = turns.entry(whose);
         Arc::clone(places.or_insert_with(|| Arc::new(Semaphore::new(count))))

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Path, State};
@@ -25,6 +25,7 @@ use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::witness::{
     AddCheckpoint, CosignRefusal, REQUEST_LENGTH_MAX, TREE_SIZE_CONTENT_TYPE,
 };
+use parking_lot::Mutex;
 
 use crate::witness_store::{
     EvidenceKind, SaveEvidenceOutcome, Signers, WitnessStore, log_name_hash,
@@ -141,7 +142,7 @@ impl CosignerService {
         let Some(log) = self.logs.get(request.origin()) else {
             return CosignRefusal::UnknownLog.into();
         };
-        let mut last = log.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = log.last.lock();
         let checkpoint = match request.check(&log.keys, last.as_ref()) {
             Ok(checkpoint) => checkpoint,
             Err(refusal) => {
@@ -244,7 +245,7 @@ impl CosignerService {
             self.public_keys().map(ToString::to_string).join("\n")
         );
         for (name, log) in &self.logs {
-            let last = log.last.lock().unwrap_or_else(PoisonError::into_inner);
+            let last = log.last.lock();
             let size = last.as_ref().map_or(0, |last| last.size);
             // Writing to a string cannot fail.
             let _ = write!(text, "\n{name}: {size} leaves");

@@ -1,10 +1,11 @@
 //! The SVIDs for `spiffe://<trust domain>/spire/server` that this server presents to callers.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::X509Svid;
 use mintmark_identity::tls::SvidSource;
+use parking_lot::RwLock;
 
 /// The latest SVID from each authority, oldest first. The API listener presents the newest.
 #[derive(Debug, Clone, Default)]
@@ -19,14 +20,14 @@ pub struct IssuedSvid {
 
 impl SvidSource for OwnSvid {
     fn svid(&self) -> Option<Arc<X509Svid>> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.read();
         all.last().map(|issued| Arc::clone(&issued.svid))
     }
 }
 
 impl OwnSvid {
     pub fn set(&self, svid: X509Svid, authority_id: String, now: Timestamp) {
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.write();
         all.retain(|old| old.authority_id != authority_id && now < old.svid.validity().not_after);
         let svid = Arc::new(svid);
         all.push(IssuedSvid { svid, authority_id });
@@ -35,7 +36,7 @@ impl OwnSvid {
     /// Returns the latest SVID from each authority, oldest first.
     #[must_use]
     pub fn by_authority(&self) -> Vec<IssuedSvid> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.read();
         all.clone()
     }
 }

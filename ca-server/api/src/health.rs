@@ -1,11 +1,12 @@
 //! The parts of a server's health that both the status RPC and the server's monitoring jobs use.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_consensus::{ClockState, Consensus};
 use mintmark_fanout::is_stale;
 use mintmark_proto::mintmark::cluster::v1::{Health, OtherPart, Replication};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The servers that were found running in another epoch. Clones share the list.
 #[derive(Debug, Clone, Default)]
@@ -23,7 +24,7 @@ impl OtherEpochs {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<OtherPart>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -12,7 +12,7 @@ pub mod verify;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -23,6 +23,7 @@ use mintmark_k8s::pod::Pod;
 use mintmark_k8s::{KubernetesClient, KubernetesError};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::{error_text, request_log};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -109,10 +110,7 @@ impl K8sPsatAttestor {
             return Some(cluster.clone());
         }
         let (settings, api) = self.connected.as_ref()?.find(name)?;
-        let mut slots = self
-            .review_slots
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.review_slots.lock();
         Some(KubernetesCluster {
             settings,
             api,

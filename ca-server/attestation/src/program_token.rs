@@ -5,7 +5,7 @@
 //! `apply()` detects replays. The rules for issuers are in `mintmark_governance::token_issuer`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mintmark_governance::id_token::{
     IdToken, IdTokenError, ProviderKeys, ProviderKeysError, claimed_issuer,
@@ -15,6 +15,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::svid::jwt::svid_hash_of_token;
 use mintmark_runtime::host::Host;
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use crate::Verified;
@@ -144,7 +145,7 @@ impl ProgramTokenVerifier {
     }
 
     fn provider(&self, url: &str) -> Arc<OidcProvider> {
-        let mut all = self.issuers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.issuers.lock();
         let new = || Arc::new(OidcProvider::for_program_tokens(&self.host));
         Arc::clone(all.entry(url.to_owned()).or_insert_with(new))
     }

@@ -9,7 +9,7 @@ mod tile_tables;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,6 +27,7 @@ use mintmark_tlog::checked_tiles::{TileHashReader, TileReadError, TileReader};
 use mintmark_tlog::proof::ProofError;
 use mintmark_tlog::tile::{TILE_HEIGHT, TILE_WIDTH, decode_hashes, encode_hashes};
 use mintmark_tlog::{Frontier, Hash, consistency_proof, inclusion_proof, root_at_size};
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -254,7 +255,7 @@ impl HashStore {
     }
 
     fn edge(&self) -> MutexGuard<'_, TreeEdge> {
-        self.0.edge.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.edge.lock()
     }
 
     async fn run<R: Send + 'static>(

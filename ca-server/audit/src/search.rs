@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_stream::try_stream;
@@ -21,6 +21,7 @@ use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_runtime::disk::Disk;
 use mintmark_state::erased::stored_hash;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use thiserror::Error;
 use tokio::sync::watch;
@@ -445,7 +446,7 @@ impl SearchIndex {
     }
 
     fn indexed(&self) -> MutexGuard<'_, IndexedLeaves> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 }
 

@@ -13,8 +13,8 @@ use std::error::Error;
 use std::fmt::Debug;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -24,6 +24,7 @@ use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_state::erased::LOST_LEAF_ACTION;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -258,7 +259,7 @@ impl DeliveryProgress {
     /// Returns the first leaf that any sink still needs, or `u64::MAX` if there are no sinks.
     #[must_use]
     pub fn first_undelivered(&self) -> u64 {
-        let sinks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let sinks = self.0.lock();
         let next = sinks.iter().map(|next| next.load(Ordering::Relaxed));
         next.min().unwrap_or(u64::MAX)
     }
@@ -271,7 +272,7 @@ impl DeliveryProgress {
 
     /// Adds a sink.
     pub fn track_sink(&self, task: &SinkTask) {
-        let mut sinks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sinks = self.0.lock();
         sinks.push(Arc::clone(&task.next));
     }
 }
@@ -289,7 +290,7 @@ impl SinkProblems {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
         // No critical section can leave the map inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

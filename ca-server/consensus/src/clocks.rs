@@ -8,11 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_runtime::boot_instant::BootInstant;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::type_config::NodeId;
@@ -244,8 +245,7 @@ impl MemberClocks {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        let lock = self.0.inner.lock();
-        lock.unwrap_or_else(PoisonError::into_inner)
+        self.0.inner.lock()
     }
 }
 

@@ -2,9 +2,10 @@
 //!
 //! A suspected failure only triggers a pre-vote, so a false positive costs a few messages and never affects safety.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -102,7 +103,6 @@ impl FailureDetector {
     }
 
     fn silent_since(&self) -> MutexGuard<'_, Instant> {
-        let since = self.0.silent_since.lock();
-        since.unwrap_or_else(PoisonError::into_inner)
+        self.0.silent_since.lock()
     }
 }

@@ -3,12 +3,13 @@
 //! A member without a recent report may have restarted with an older build, so its version is treated as unknown.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::clock::Clock;
 use mintmark_runtime::boot_instant::BootInstant;
 use mintmark_state::{FORMAT_FIRST, FORMAT_NEWEST};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::type_config::NodeId;
 
@@ -49,7 +50,7 @@ impl MemberFormatVersions {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (u32, BootInstant)>> {
         // No critical section leaves the map inconsistent.
-        self.said.lock().unwrap_or_else(PoisonError::into_inner)
+        self.said.lock()
     }
 }
 

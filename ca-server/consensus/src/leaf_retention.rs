@@ -4,7 +4,9 @@
 //! unless it runs a release that predates this report.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::type_config::NodeId;
 use crate::store::leaves::LeafStore;
@@ -55,7 +57,7 @@ impl LeafRetentionTracker {
 
     fn lock(&self) -> MutexGuard<'_, FirstNeededLeaves> {
         // No critical section leaves the values inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,9 +4,10 @@
 //! involves no disk I/O, so network and disk latency are measured separately.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::type_config::NodeId;
@@ -108,7 +109,7 @@ impl RoundTrips {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Samples>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -17,12 +17,13 @@ mod writer;
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::disk::Disk;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, OptionalSend, RaftLogReader};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::log_view::InMemoryLogState;
@@ -256,7 +257,7 @@ impl LogStore {
 
 impl Shared {
     fn view(&self) -> MutexGuard<'_, InMemoryLogState> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.lock()
     }
 
     async fn submit(&self, job: WriteJob) -> Result<(), StoreError> {

@@ -4,10 +4,11 @@
 //! since the log is updated as soon as there is a leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_proto::mintmark::raft::v1::Place;
 use mintmark_runtime::network::Address;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::type_config::NodeId;
 
@@ -55,7 +56,7 @@ impl MemberAddresses {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, KnownAddresses>> {
-        self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.known.lock()
     }
 
     /// Returns the addresses to advertise, which are our own address and any confirmed addresses.

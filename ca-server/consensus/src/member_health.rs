@@ -3,10 +3,11 @@
 //! The reports are purely informational. They are limited in size, so that one member cannot exhaust another's memory.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_proto::mintmark::cluster::v1::Health;
 use mintmark_state::SERVERS_MAX;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::type_config::NodeId;
 
@@ -56,7 +57,7 @@ impl MemberHealth {
 
     fn lock(&self) -> MutexGuard<'_, KnownHealth> {
         // No critical section leaves the values inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mintmark_identity::clock::Clock;
@@ -12,6 +12,7 @@ use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_proto::mintmark::raft::v1::peer_client::PeerClient;
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::network::{Address, AddressError, Network};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -170,9 +171,9 @@ impl PeerClients {
     #[must_use]
     pub fn begin_snapshot_transfer(&self, node: NodeId) -> Arc<()> {
         let transfer = Arc::new(());
-        let transfers = self.0.snapshot_transfers.lock();
-        transfers
-            .unwrap_or_else(PoisonError::into_inner)
+        self.0
+            .snapshot_transfers
+            .lock()
             .insert(node, Arc::downgrade(&transfer));
         transfer
     }
@@ -180,7 +181,6 @@ impl PeerClients {
     #[must_use]
     pub fn is_sending_snapshot_to(&self, node: NodeId) -> bool {
         let transfers = self.0.snapshot_transfers.lock();
-        let transfers = transfers.unwrap_or_else(PoisonError::into_inner);
         transfers
             .get(&node)
             .is_some_and(|transfer| transfer.strong_count() > 0)
@@ -380,11 +380,7 @@ impl PeerClients {
     }
 
     fn client(&self, to: &RemoteMember, lane: Lane) -> Result<Client, CallError> {
-        let mut channels = self
-            .0
-            .channels
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.0.channels.lock();
         let (address, changes) = (
             self.addresses().address_of(to),
             self.0.auth.credentials_version(),

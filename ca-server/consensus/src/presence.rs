@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::clock::Clock;
 use mintmark_runtime::boot_instant::BootInstant;
 use mintmark_runtime::error_text::describe_with_causes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::member_addresses::RemoteMember;
 use super::type_config::NodeId;
@@ -109,8 +110,7 @@ impl MemberReachability {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, LastContact>> {
-        let lock = self.0.seen.lock();
-        lock.unwrap_or_else(PoisonError::into_inner)
+        self.0.seen.lock()
     }
 }
 

@@ -7,11 +7,12 @@
 //! - Includes time during which the system is suspended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::clock::Clock;
 use mintmark_runtime::boot_instant::BootInstant;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::type_config::{LogId, NodeId, Vote};
 
@@ -221,7 +222,7 @@ impl QuorumTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

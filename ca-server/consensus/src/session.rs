@@ -8,9 +8,10 @@
 //! Certificates are checked in [`super::auth`].
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_proto::mintmark::raft::v1 as pb;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -426,7 +427,7 @@ impl PeerSessions {
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, KnownPeer>> {
-        self.0.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.peers.lock()
     }
 }
 

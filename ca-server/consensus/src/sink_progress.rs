@@ -4,9 +4,10 @@
 //! can be configured.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_proto::mintmark::raft::v1 as pb;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of sinks per server.
 pub const SINKS_MAX: usize = 16;
@@ -55,7 +56,7 @@ impl SharedSinkProgress {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), u64>> {
         // No critical section leaves the map inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

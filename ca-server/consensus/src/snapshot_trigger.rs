@@ -4,9 +4,10 @@
 //! cost much more than the log itself.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_runtime::task::periodic::LoopWaker;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Minimum number of log bytes between snapshots. Replaying this much takes a fraction of a second.
 const LOG_BYTES_MIN: u64 = 16 * 1024 * 1024;
@@ -80,8 +81,7 @@ impl SnapshotTrigger {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        let inner = self.0.inner.lock();
-        inner.unwrap_or_else(PoisonError::into_inner)
+        self.0.inner.lock()
     }
 }
 

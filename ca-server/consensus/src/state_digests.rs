@@ -10,10 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_proto::mintmark::raft::v1 as pb;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -255,8 +256,7 @@ impl StateDigests {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        let lock = self.0.inner.lock();
-        lock.unwrap_or_else(PoisonError::into_inner)
+        self.0.inner.lock()
     }
 }
 

@@ -3,11 +3,12 @@
 //! Each waiter is notified once. Commands replayed from a previous run of this server do not trigger notifications.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_state::StatePosition;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// Identifies a command uniquely across all servers and runs.
@@ -85,7 +86,7 @@ impl CommandWaiters {
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenCommands> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,7 +4,7 @@
 //! agent that has reported since the last command.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_consensus::{Consensus, ProposeError};
@@ -16,6 +16,7 @@ use mintmark_proto::mintmark::raft::v1::{AcknowledgeBundle, Actor, command};
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_state::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_RELEASE_0_3, State, StatePosition};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Minimum interval between commands.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -159,7 +160,7 @@ impl AcknowledgementQueue {
 
     fn lock(&self) -> MutexGuard<'_, PendingAcknowledgements> {
         // No critical section leaves the maps inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

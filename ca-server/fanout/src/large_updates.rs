@@ -4,9 +4,10 @@
 //! while capacity remains, so an agent can be served however many entries it has.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_identity::spiffe_id::SpiffeId;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Updates with more entries than this are considered large. Smaller updates normally fit in one slice.
 const SMALL_UPDATE_ENTRIES_MAX: usize = 1_000;
@@ -68,7 +69,7 @@ impl LargeUpdates {
     }
 
     fn lock(&self) -> MutexGuard<'_, InFlight> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -17,8 +17,8 @@ pub mod update;
 mod wake_queue;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mintmark_consensus::{AgentPresenceSource, Consensus};
@@ -30,6 +30,7 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::LoopWaker;
 use mintmark_state::{EVENTS_MAX, State};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::hub::Hub;
 use self::large_updates::LargeUpdates;
@@ -225,7 +226,7 @@ impl PushStreams {
 
     fn lock(&self) -> MutexGuard<'_, OpenStreams> {
         // Every critical section leaves the maps consistent.
-        self.0.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.open.lock()
     }
 }
 

@@ -1,12 +1,13 @@
 //! The part of an update that is the same for all agents. It is built once per change and shared by all streams.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_queries::affected_agents::Urgency;
 use mintmark_queries::privileged_ids::{PrivilegedIds, may_outdate_privileged_ids, privileged_ids};
 use mintmark_state::{State, StatePosition};
+use parking_lot::Mutex;
 
 /// The trust bundle, the tainted authorities and the defaults at one position.
 #[derive(Debug)]
@@ -75,7 +76,7 @@ pub struct SharedUpdateCache(Mutex<Option<(StatePosition, Arc<SharedUpdate>)>>);
 impl SharedUpdateCache {
     /// Returns the shared update of this state.
     pub fn get(&self, state: &State) -> Arc<SharedUpdate> {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock();
         let position = state.position();
         let shared = match cached.take() {
             Some((at, shared)) if at == position => shared,

@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
@@ -20,6 +20,7 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use parking_lot::{Mutex, RwLock};
 use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
@@ -81,7 +82,7 @@ impl fmt::Debug for WebCertificate {
 
 impl ResolvesServerCert for WebCertificate {
     fn resolve(&self, _client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let shown = self.0.shown.read().unwrap_or_else(PoisonError::into_inner);
+        let shown = self.0.shown.read();
         shown.clone()
     }
 }
@@ -107,7 +108,7 @@ impl WebCertificate {
     pub fn load(&self, disk: &dyn Disk, now: Timestamp) -> Result<(), String> {
         let files = &self.0.files;
         let content = read(disk, files)?;
-        let mut last = self.0.parsed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.parsed.lock();
         let parsed = match last.take() {
             Some(same) if same.content == content => same,
             _ => ParsedFiles {
@@ -131,7 +132,7 @@ impl WebCertificate {
         let files = &self.0.files;
         let certified = parse(files, content)?;
         let verdict = judge(&certified, self.0.public_hostname.as_deref());
-        let mut shown = self.0.shown.write().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.0.shown.write();
         *shown = Some(Arc::new(certified));
         verdict.map_err(|problem| failed(&files.certificate, &problem))
     }

@@ -5,7 +5,7 @@
 //! server reads them from its own `kubeconfig_dir` on every request.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mintmark_attestation::k8s_psat::ConnectedClusters;
 use mintmark_attestation::k8s_psat::settings::ClusterSettings;
@@ -13,6 +13,7 @@ use mintmark_consensus::Consensus;
 use mintmark_k8s::{KubernetesAccess, KubernetesClient};
 use mintmark_runtime::host::Host;
 use mintmark_state::{ConnectedCluster, State};
+use parking_lot::Mutex;
 
 use crate::settings::{ClusterName, KubeconfigDirectory, KubernetesSettings};
 
@@ -68,7 +69,7 @@ impl Clusters {
     pub fn get(&self, name: &str) -> Option<Cluster> {
         let exists = self.consensus.read(|state| self.exists(state, name));
         exists.then(|| {
-            let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut clients = self.clients.lock();
             let api = clients.entry(name.to_owned());
             let api =
                 api.or_insert_with(|| KubernetesClient::new(self.host.clone(), self.access(name)));

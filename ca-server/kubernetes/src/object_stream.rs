@@ -1,7 +1,7 @@
 //! Kubernetes watches that reconnect indefinitely, and report their failures to `doctor`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_stream::stream;
@@ -12,6 +12,7 @@ use mintmark_k8s::{KubernetesClient, ObjectChange};
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::job_failures::{JobFailures, ServerJob};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 /// Initial and maximum backoff after an error.
@@ -111,7 +112,7 @@ impl WatchHealth {
         let Watcher {
             problems, failures, ..
         } = &self.watcher;
-        let mut problems = problems.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut problems = problems.lock();
         let previous = match problem {
             Some(problem) => problems.insert(self.resource_name, problem),
             None => Some(problems.remove(self.resource_name)?),

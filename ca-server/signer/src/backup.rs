@@ -5,13 +5,14 @@
 //! else is taken from a single snapshot of the state. The format is read by `mintmark_backup`.
 
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use age::stream::StreamWriter;
 use mintmark_identity::statement::StatementError;
 use mintmark_proto::mintmark::backup::v1::{DataKey, Frame, Head, Leaves, Seal, frame::Part};
 use mintmark_proto::mintmark::state::v1::WrappedDataKey;
 use mintmark_state::State;
+use parking_lot::Mutex;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
@@ -222,13 +223,13 @@ struct Ciphertext(Arc<Mutex<Vec<u8>>>);
 
 impl Ciphertext {
     fn take(&self) -> Vec<u8> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.lock())
     }
 }
 
 impl Write for Ciphertext {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self.0.lock();
         buffer.write(bytes)
     }
 

@@ -10,8 +10,10 @@ pub mod release;
 pub mod subject;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::vault::keyring::{Keyring, KeyringError, SealedRecord, authority_record_name};
 use futures_util::future::BoxFuture;
@@ -443,10 +445,7 @@ impl SvidIssuer {
     }
 
     fn parsed(&self, active: &ActiveAuthority) -> Result<Arc<CaCertificate>, IssueError> {
-        let mut cache = self
-            .authorities
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.authorities.lock();
         let id = &active.issuing_authority.authority_id;
         if let Some(authority) = cache.get(id) {
             return Ok(Arc::clone(authority));

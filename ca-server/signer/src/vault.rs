@@ -14,7 +14,7 @@ pub(crate) mod wrap;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use mintmark_identity::entropy::Entropy;
@@ -23,6 +23,7 @@ use mintmark_proto::mintmark::cluster::v1::KekHealth;
 use mintmark_proto::mintmark::state::v1::{VaultRecord, WrappedDataKey};
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use self::kek::{KekError, KekSettings, SealedKeyPair};
@@ -255,9 +256,8 @@ impl Vault {
         Arc::clone(&self.lock().protection)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, VaultState> {
-        // Poisoning is harmless: every critical section only reads or replaces whole values.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, VaultState> {
+        self.state.lock()
     }
 }
 

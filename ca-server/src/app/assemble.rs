@@ -4,7 +4,7 @@
 //! tasks.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Router;
 use ca_server_api::cluster::format;
@@ -31,6 +31,7 @@ use mintmark_runtime::task::Tasks;
 use mintmark_signer::Vault;
 use mintmark_signer::authority::upstream::watch::watch_upstream;
 use mintmark_signer::kek::KekError;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::error::StartError;

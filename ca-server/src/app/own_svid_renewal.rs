@@ -3,7 +3,7 @@
 //! The SVID is issued through the log like any other, and is renewed at a randomized time or as soon as a different
 //! authority becomes active. If renewal fails, the server keeps presenting the old SVID.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ca_server_api::metrics::Metrics;
@@ -22,6 +22,7 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::readiness::PendingCondition;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::issuance::SvidIssuer;
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use tokio_util::sync::CancellationToken;
 
@@ -53,7 +54,7 @@ impl CurrentBundle {
 
 impl BundleSource for CurrentBundle {
     fn bundles(&self) -> Arc<BundleSet> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let changed = self.consensus.read(|state| {
             let sequence = state.bundle_sequence();
             (sequence != last.0).then(|| (sequence, state.trust_bundle()))

@@ -3,7 +3,7 @@
 //! Both are saved to disk before the server confirms them in the replicated state, so a server that restarts during a
 //! key replacement can still reach its peers. No changes are made while the local state may be stale.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_consensus::{Consensus, NodeId};
@@ -11,6 +11,7 @@ use mintmark_proto::mintmark::raft::v1::{ConfirmTrustDomainKey, command};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_state::State;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::error::StartError;
@@ -95,7 +96,7 @@ async fn install(
     }
     let (place, kept) = (Arc::clone(identity_files), wanted.clone());
     let keeping = move || {
-        let mut place = place.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut place = place.lock();
         place.save_peer_credentials(&kept)
     };
     let kept = host.disk.run(keeping).await;

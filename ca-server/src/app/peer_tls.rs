@@ -6,8 +6,8 @@
 
 mod known_chains;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use mintmark_consensus::{Consensus, NodeId, PeerAuth};
 use mintmark_identity::clock::Clock;
@@ -21,6 +21,7 @@ use mintmark_identity::tls::{
 };
 use mintmark_runtime::tls::{ClientConfigSource, ServerConfigSource};
 use mintmark_state::State;
+use parking_lot::{RwLock, RwLockReadGuard};
 use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 
@@ -107,7 +108,7 @@ impl PeerTls {
     ) -> Result<(), String> {
         let chain = vec![CertificateDer::from(peer_credentials.certificate.clone())];
         let svid = X509Svid::new(chain, private_key.clone()).map_err(|error| error.to_string())?;
-        let mut own = self.0.own.write().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.0.own.write();
         *own = OwnCredentials {
             svid: Some(Arc::new(svid)),
             private_key: Some(private_key),
@@ -141,25 +142,17 @@ impl PeerTls {
     }
 
     fn own(&self) -> RwLockReadGuard<'_, OwnCredentials> {
-        self.0.own.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.own.read()
     }
 
     /// Attaches the consensus instance that provides the server list.
     pub fn attach_consensus(&self, consensus: Consensus) {
-        *self
-            .0
-            .consensus
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Some(consensus);
+        *self.0.consensus.write() = Some(consensus);
     }
 
     /// Releases the consensus instance after it has stopped.
     pub fn detach_consensus(&self) {
-        *self
-            .0
-            .consensus
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.consensus.write() = None;
     }
 
     /// Builds the TLS configuration of the peer port.
@@ -176,7 +169,6 @@ impl PeerTls {
 
     fn consensus(&self) -> Option<Consensus> {
         let consensus = self.0.consensus.read();
-        let consensus = consensus.unwrap_or_else(PoisonError::into_inner);
         consensus.clone()
     }
 

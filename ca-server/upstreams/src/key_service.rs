@@ -6,7 +6,7 @@
 mod enrolment;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use mintmark_identity::svid::x509::{CaCertificate, Certificate};
@@ -17,6 +17,7 @@ use mintmark_runtime::disk::Disk;
 use mintmark_signer::authority::upstream::{
     Pinned, SignedIntermediate, SigningRequest, UpstreamAuthority, UpstreamCause, UpstreamError,
 };
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 
 use crate::certificate::{IssuerKey, sign_intermediate};
@@ -218,8 +219,7 @@ impl PinnedKey {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<PublicKey>> {
-        // Poisoning is harmless: the value is only ever replaced as a whole.
-        self.version.lock().unwrap_or_else(PoisonError::into_inner)
+        self.version.lock()
     }
 }
 

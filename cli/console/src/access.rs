@@ -5,13 +5,13 @@
 //! rejected unless their host is a loopback address or `localhost`. Authorization is enforced by the servers.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::{HeaderMap, header};
 use mintmark_identity::entropy::{Entropy, draw_bytes};
 use mintmark_identity::secret::SecretBytes;
+use parking_lot::Mutex;
 
 const COOKIE: &str = "mintmark";
 
@@ -55,15 +55,13 @@ impl UiAuthenticator {
 
     /// Returns a login path that can be used once.
     pub fn one_time_login_link(&self) -> String {
-        let key = self.one_time_key.lock();
-        let key = key.unwrap_or_else(PoisonError::into_inner).clone();
+        let key = self.one_time_key.lock().clone();
         format!("/?key={}", key.unwrap_or_default())
     }
 
     /// Returns the session cookie if the key is valid.
     pub fn exchange_key_for_cookie(&self, presented_key: &str) -> Option<String> {
-        let one_time_key = self.one_time_key.lock();
-        let mut one_time_key = one_time_key.unwrap_or_else(PoisonError::into_inner);
+        let mut one_time_key = self.one_time_key.lock();
         let is_first = one_time_key
             .take_if(|key| is_same(key, presented_key))
             .is_some();

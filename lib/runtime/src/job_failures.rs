@@ -3,7 +3,9 @@
 //! A failure is reported until its job next succeeds.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A background job that can fail. `mintmark doctor` identifies each job by its ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,7 +105,7 @@ impl JobFailures {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(ServerJob, String), String>> {
         // No critical section can leave the data inconsistent.
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reasons.lock()
     }
 }
 

@@ -4,8 +4,9 @@
 //! in one file.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 
@@ -30,7 +31,7 @@ impl Metrics {
 
     /// Registers metrics, usually once at startup.
     pub fn register<R>(&self, add_metrics: impl FnOnce(&mut Registry) -> R) -> R {
-        add_metrics(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        add_metrics(&mut self.0.lock())
     }
 
     /// Renders all metrics in OpenMetrics.
@@ -38,7 +39,7 @@ impl Metrics {
     /// # Errors
     /// If a metric cannot be encoded, which indicates a bug in its definition.
     pub fn open_metrics_text(&self) -> Result<String, fmt::Error> {
-        let registry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.0.lock();
         let mut text = String::new();
         encode(&mut text, &registry)?;
         Ok(text)

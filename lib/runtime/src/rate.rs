@@ -3,9 +3,9 @@
 //! Rejecting a caller costs one lookup, and the number of tracked callers is bounded.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum number of tracked callers. The least recently used are evicted first, and start again with a full bucket.
@@ -104,7 +104,7 @@ impl RateLimiter {
         spend: impl FnOnce(&mut f64) -> R,
     ) -> R {
         let (now, burst) = (Instant::now(), f64::from(self.rate.burst));
-        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.buckets.lock();
         if let Some(bucket) = buckets.get_mut(caller) {
             let grown = now.saturating_duration_since(bucket.at).as_secs_f64() * per_second;
             bucket.tokens = (bucket.tokens + grown).min(burst);
@@ -184,8 +184,8 @@ mod tests {
         for caller in 0..CALLERS_MAX + 10 {
             let _ = limiter.try_acquire(&format!("caller {caller}"), 1);
         }
-        let held = limiter.buckets.lock().map(|buckets| buckets.len()).ok();
-        assert_eq!(held, Some(CALLERS_MAX - CALLERS_MAX / 8 + 10));
+        let held = limiter.buckets.lock().len();
+        assert_eq!(held, CALLERS_MAX - CALLERS_MAX / 8 + 10);
     }
 
     #[tokio::test(start_paused = true)]

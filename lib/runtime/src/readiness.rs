@@ -3,8 +3,9 @@
 //! The daemon is ready when no condition is pending. A condition is removed when its owner drops it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// The pending conditions of one process. Clones share their state.
@@ -36,7 +37,7 @@ impl Readiness {
     /// Adds a condition that blocks readiness until it is dropped or completed.
     pub fn add_condition(&self, name: &'static str) -> PendingCondition {
         {
-            let mut closed = self.0.closed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut closed = self.0.closed.lock();
             let count = closed.entry(name).or_insert(0);
             *count = count.saturating_add(1);
         }
@@ -56,7 +57,7 @@ impl Readiness {
     /// Returns the names of the pending conditions, sorted.
     #[must_use]
     pub fn pending_conditions(&self) -> Vec<&'static str> {
-        let closed = self.0.closed.lock().unwrap_or_else(PoisonError::into_inner);
+        let closed = self.0.closed.lock();
         closed.keys().copied().collect()
     }
 
@@ -155,11 +156,7 @@ impl PendingCondition {
 impl Drop for PendingCondition {
     fn drop(&mut self) {
         {
-            let mut closed = self
-                .gates
-                .closed
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut closed = self.gates.closed.lock();
             if let Some(count) = closed.get_mut(self.name) {
                 *count = count.saturating_sub(1);
                 if *count == 0 {

@@ -7,9 +7,10 @@
 //! A slot must be held across a yield point, or the queue never observes contention. It must not be held while waiting
 //! for a peer, or network latency would be mistaken for load.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -100,7 +101,7 @@ impl WorkQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits until work of this cost may start. Dropping the future removes the work from the queue.

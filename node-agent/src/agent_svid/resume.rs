@@ -3,7 +3,7 @@
 //! The agent signs a nonce with its last key. The proof is bound to the TLS connection and cannot be replayed on
 //! another connection. The next SVID's key is on disk before the request is sent.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use mintmark_identity::{
@@ -18,6 +18,7 @@ use mintmark_runtime::{
     grpc::{ChannelOptions, DialTarget, create_channel},
     network::Address,
 };
+use parking_lot::Mutex;
 use tonic::{Code, Status};
 
 use super::{
@@ -124,7 +125,7 @@ impl AgentSvidManager {
         let heard = Arc::clone(&exporter);
         let options = ChannelOptions {
             on_connected: Some(Arc::new(move |connected| {
-                *heard.lock().unwrap_or_else(PoisonError::into_inner) = connected.tls_exporter;
+                *heard.lock() = connected.tls_exporter;
             })),
             ..ChannelOptions::default()
         };
@@ -144,12 +145,9 @@ impl AgentSvidManager {
         let nonce = client.get_resume_nonce(request).await?.into_inner().nonce;
         // If the connection is re-established after this point, the nonce becomes invalid and the next attempt starts
         // over.
-        let bound = exporter
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .ok_or_else(|| {
-                Status::unavailable("cannot export keying material from the TLS connection")
-            })?;
+        let bound = exporter.lock().ok_or_else(|| {
+            Status::unavailable("cannot export keying material from the TLS connection")
+        })?;
         let (signature, public_key_spki) = prove(last, &bound, &nonce, &key.csr)?;
         let request = ResumeRequest {
             agent_id,

@@ -7,7 +7,7 @@
 use std::{
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -28,6 +28,7 @@ use mintmark_runtime::{
     error_text::describe_with_causes,
     grpc::{ChannelOptions, DialTarget, create_channel},
 };
+use parking_lot::Mutex;
 use rustls::{crypto::aws_lc_rs::sign::any_supported_type, sign::SigningKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use serde::Deserialize;
@@ -233,7 +234,7 @@ impl NodeAttestor for X509PopAttestor {
     async fn payload(&self) -> Result<SecretBytes, NoEvidence> {
         let NodeCertificate { chain, key } = self.certificate().await?;
         let payload = write_payload(&chain).map_err(|error| NoEvidence(error.to_string()))?;
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.shown.lock();
         *shown = Some(key);
         Ok(SecretBytes::new(payload))
     }
@@ -243,7 +244,7 @@ impl NodeAttestor for X509PopAttestor {
         challenge: &[u8],
         _: &[u8; 32],
     ) -> Result<SecretBytes, NoEvidence> {
-        let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let shown = self.shown.lock();
         let key = shown.clone();
         drop(shown);
         let key =

@@ -7,14 +7,11 @@
 //!   authority is withdrawn.
 //! - Concurrent callers share one request.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mintmark_identity::{clock::Timestamp, entry::EntryId, svid::jwt::Audience};
 use mintmark_runtime::caller_log::CallerLogLimiter;
+use parking_lot::Mutex;
 
 use super::{entries::CachedEntry, state::AgentState};
 use crate::issuer::{IssueError, IssuedToken, SvidIssuer};
@@ -78,7 +75,7 @@ impl JwtSvidCache {
     }
 
     fn with<R>(&self, look: impl FnOnce(&mut Inner) -> R) -> R {
-        look(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
+        look(&mut self.inner.lock())
     }
 
     #[must_use]

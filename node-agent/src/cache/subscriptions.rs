@@ -5,13 +5,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use mintmark_identity::{
     entry::{EntryId, RegistrationEntry},
     selector::{Selector, Selectors},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{AgentCache, state::AgentState};
@@ -65,7 +66,7 @@ pub(super) struct Subscriptions(Mutex<Registry>);
 
 impl Subscriptions {
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn wake_affected(&self, before: &AgentState, after: &AgentState) {

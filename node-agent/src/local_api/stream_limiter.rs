@@ -1,10 +1,8 @@
 //! Limits the number of open streams per user or broker.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tonic::{Code, Status};
 
@@ -42,7 +40,7 @@ impl StreamLimiter {
     /// # Errors
     /// See [`Self::open`].
     pub fn open_for_owner(&self, owner: &str) -> Result<StreamSlot, Status> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let count = open.entry(owner.to_owned()).or_insert(0);
         if *count >= self.max_streams_per_owner {
             let text = format!("{owner} already has {count} open streams");
@@ -63,11 +61,7 @@ impl StreamLimiter {
     /// Returns the total number of open streams.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.open
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .values()
-            .sum()
+        self.open.lock().values().sum()
     }
 }
 
@@ -81,11 +75,7 @@ pub struct StreamSlot {
 impl Drop for StreamSlot {
     fn drop(&mut self) {
         self.streams.open_streams.dec();
-        let mut open = self
-            .streams
-            .open
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.streams.open.lock();
         if let Some(count) = open.get_mut(&self.owner) {
             *count = count.saturating_sub(1);
             if *count == 0 {

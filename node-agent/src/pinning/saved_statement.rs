@@ -4,12 +4,7 @@
 //! authorities, and the backup contains the key that signed it. The statement is only replaced while servers accept the
 //! agent, so restored servers that have not yet recovered cannot overwrite it.
 
-use std::{
-    io,
-    path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use mintmark_identity::entropy::draw_u64;
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse, Statement};
@@ -19,6 +14,7 @@ use mintmark_runtime::{
     backoff::{Backoff, random_fraction},
     disk::MODE_PUBLIC,
 };
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 
@@ -79,38 +75,26 @@ impl SavedTrustStatement {
 
     /// Returns the statement in the form sent to servers.
     pub fn to_response(&self) -> Option<GetStatementResponse> {
-        let kept = self
-            .statement_record
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let kept = self.statement_record.lock();
         kept.as_ref().map(|kept| kept.signed.clone())
     }
 
     /// Returns the audit log's public key, if the statement is for `epoch`.
     pub fn log_vkey(&self, epoch: u64) -> Option<String> {
-        let kept = self
-            .statement_record
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let kept = self.statement_record.lock();
         let kept = kept.as_ref().filter(|kept| kept.position.0 == epoch);
         kept.map(|kept| kept.log_vkey.clone())
     }
 
     /// Returns true if the statement is missing or older than `than`.
     fn is_older(&self, than: BundlePosition) -> bool {
-        let kept = self
-            .statement_record
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let kept = self.statement_record.lock();
         kept.as_ref().is_none_or(|kept| kept.position < than)
     }
 
     /// Discards the statement after the cluster was replaced.
     pub fn forget(&self) {
-        *self
-            .statement_record
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = None;
+        *self.statement_record.lock() = None;
         match self.host.disk.remove_file(&self.file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::error!(code = %code::DISK, %error, "failed to remove the last statement");
@@ -126,10 +110,7 @@ impl SavedTrustStatement {
             log_vkey: statement.log_vkey,
             signed,
         };
-        *self
-            .statement_record
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(kept);
+        *self.statement_record.lock() = Some(kept);
         let (disk, file) = (Arc::clone(&self.host.disk), self.file.clone());
         let write = move || disk.write_atomic(&file, &bytes, MODE_PUBLIC);
         if let Ok(Err(error)) | Err(error) = self.host.disk.run(write).await {

@@ -1,13 +1,11 @@
 //! Agent-side load shedding. Determines the urgency of a request, and when requests may be sent again after a server
 //! has shed load.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use mintmark_identity::{clock::Timestamp, validity::Validity};
 use mintmark_proto::urgency::Urgency;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -71,7 +69,7 @@ impl RetryHints {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Urgency, (Instant, IssueError)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,13 +4,11 @@
 //! It is capped, so that a period of slow responses does not leave the agent waiting on dead servers. It doubles with
 //! each attempt within a call.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_runtime::backoff::random_fraction;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Minimum delay, longer than an election should take.
@@ -80,7 +78,7 @@ pub(super) struct HedgeHold<'a>(&'a HedgePostponement, Instant);
 
 impl HedgePostponement {
     fn deadlines(&self) -> MutexGuard<'_, Vec<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn hold_until(&self, deadline: Instant) -> HedgeHold<'_> {

@@ -4,12 +4,7 @@
 //! after a container, so a container is accepted only if the process shares its root cgroups (`control_groups`) with
 //! the container's init process.
 
-use std::{
-    collections::BTreeMap,
-    path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -17,6 +12,7 @@ use http::{Request, Response, StatusCode};
 use mintmark_runtime::{
     Host, dial::DialTarget, disk::Disk, error_text::describe_with_causes, http::client::HttpClient,
 };
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::{
@@ -143,8 +139,7 @@ impl DockerAttestor {
 
     /// Returns the path prefix, such as `/v1.44`, and whether it was just queried instead of cached.
     async fn api_version(&self, waits: bool) -> Result<(String, bool), DependencyProblem> {
-        let known = self.api_version.lock();
-        let known = known.unwrap_or_else(PoisonError::into_inner).clone();
+        let known = self.api_version.lock().clone();
         if let Some(known) = known {
             return Ok((known, false));
         }
@@ -163,8 +158,7 @@ impl DockerAttestor {
     }
 
     fn remember_api_version(&self, version: Option<String>) {
-        let known = self.api_version.lock();
-        *known.unwrap_or_else(PoisonError::into_inner) = version;
+        *self.api_version.lock() = version;
     }
 
     async fn send(&self, path: &str, waits: bool) -> Result<Response<Bytes>, DependencyProblem> {
@@ -201,7 +195,7 @@ impl DockerAttestor {
             Ok(None) => return Ok(None),
             Err(problem) => {
                 // Fall back to the cache: these fields never change while a container runs.
-                let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+                let known = self.known.lock();
                 return known.get(id).cloned().map(Some).ok_or(problem);
             }
         };
@@ -219,7 +213,7 @@ impl DockerAttestor {
             root,
             container: Arc::new(container),
         };
-        let mut all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.known.lock();
         all.insert(id.to_owned(), known.clone());
         if all.len() > KNOWN_CONTAINERS_MAX {
             all.pop_first();

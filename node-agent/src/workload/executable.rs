@@ -11,8 +11,9 @@ use std::{
     io,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
 };
+
+use parking_lot::Mutex;
 
 use super::{
     path_lookup::{FileLocation, Inode},
@@ -133,7 +134,7 @@ impl ExecutablePaths {
     }
 
     fn remember(&self, process_info: &dyn ProcessInfo, pid: u32, origin: ExecutableOrigin) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.processes.insert(pid, origin);
         if known.processes.len() >= known.sweep_at.max(SWEEP_THRESHOLD_MIN) {
             known.processes.retain(|pid, origin| {
@@ -146,7 +147,7 @@ impl ExecutablePaths {
     }
 
     fn remembers(&self, pid: u32, origin: &ExecutableOrigin) -> bool {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         known.processes.get(&pid) == Some(origin)
     }
 }
@@ -338,14 +339,14 @@ mod tests {
             machine.started_at.remove(&pid);
         }
         programs.path(&machine, 7, &app).unwrap();
-        assert!(programs.0.lock().unwrap().processes.len() <= SWEEP_THRESHOLD_MIN);
+        assert!(programs.0.lock().processes.len() <= SWEEP_THRESHOLD_MIN);
         machine
             .started_at
             .extend((8..).take(3 * SWEEP_THRESHOLD_MIN).map(|pid| (pid, 1)));
         for pid in (8..).take(3 * SWEEP_THRESHOLD_MIN) {
             programs.path(&machine, pid, &app).unwrap();
         }
-        let known = programs.0.lock().unwrap();
+        let known = programs.0.lock();
         assert_eq!(known.processes.len(), 3 * SWEEP_THRESHOLD_MIN + 1);
     }
 }

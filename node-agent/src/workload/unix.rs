@@ -4,15 +4,12 @@
 //! A selector that the agent cannot read (`procfs`) is omitted and reported. A hash covers exactly one version of one
 //! file, and the path (`executable`) and the hash always refer to the same executable.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use async_trait::async_trait;
 use aws_lc_rs::digest;
 use mintmark_runtime::disk::Disk;
+use parking_lot::Mutex;
 
 use super::{
     attestor::{
@@ -268,7 +265,7 @@ impl ProcessInspector {
                 "the executable changed while it was being read",
             ));
         }
-        let mut hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hashes = self.hashes.lock();
         if hashes.len() >= HASHES_MAX {
             hashes.pop_first();
         }
@@ -277,11 +274,7 @@ impl ProcessInspector {
     }
 
     fn remembered(&self, id: FileId) -> Option<String> {
-        self.hashes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&id)
-            .cloned()
+        self.hashes.lock().get(&id).cloned()
     }
 }
 

@@ -3,10 +3,10 @@
 //! An agent's entries are counted at most once a minute, and the cache is bounded.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mintmark_identity::spiffe_id::SpiffeId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const COUNT_TTL: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ impl EntryCounts {
     /// Returns an agent's entry count, calling `count` on a cache miss.
     pub fn get_or_count(&self, agent: &SpiffeId, count: impl FnOnce() -> usize) -> usize {
         let now = Instant::now();
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.0.lock();
         let known = lock().get(agent).copied();
         if let Some((count, at)) = known
             && now.saturating_duration_since(at) < COUNT_TTL

@@ -6,7 +6,7 @@
 //! log. Input from unauthenticated callers is never recorded, because it may be a mistyped secret.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_access::{AccessDenied, Action, Caller, CallerIdentity};
@@ -16,6 +16,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, RecordDenial, Refusal, actor, co
 use mintmark_runtime::request_log;
 use mintmark_runtime::task::Tasks;
 use mintmark_state::{State, refusal_code};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
 use super::admin_socket_uses::AdminSocketUseRecorder;
@@ -244,7 +245,7 @@ impl DenialRecorder {
 
 fn lock(denial_counts: &Mutex<DenialCounts>) -> MutexGuard<'_, DenialCounts> {
     // No critical section can leave the counts inconsistent.
-    denial_counts.lock().unwrap_or_else(PoisonError::into_inner)
+    denial_counts.lock()
 }
 
 struct DenialWriter {

@@ -11,9 +11,10 @@
 //! readers while a writer is waiting.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as Queue, OwnedMutexGuard};
 use tokio::time::Instant;
 
@@ -79,7 +80,7 @@ impl CallerQueryLimiter {
         let cost = slot
             .looked
             .saturating_mul(COOLDOWN_FACTOR * BURST_REFILL_FACTOR);
-        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.0.lock();
         let refilled_at = queues.burst_refilled_at.unwrap_or(now);
         let debt = refilled_at
             .saturating_duration_since(now)
@@ -93,7 +94,7 @@ impl CallerQueryLimiter {
     fn queue_of(&self, caller: String) -> CallerQueue {
         let now = Instant::now();
         // No critical section can leave the map inconsistent.
-        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.0.lock();
         // Clean up only when the map has doubled in size, so that a burst of calls from all agents does not trigger a
         // scan per call.
         if queues.by_caller.len() / 2 >= queues.needed.max(QUEUES_MIN / 2) {
@@ -214,7 +215,7 @@ mod tests {
         let all: Vec<_> = (0..1_000)
             .map(|caller| turn(&turns, &caller.to_string()))
             .collect();
-        let kept = || turns.0.lock().unwrap().by_caller.len();
+        let kept = || turns.0.lock().by_caller.len();
         assert_eq!(kept(), all.len(), "nobody loses their place");
         drop(all);
         for caller in 1_000..10_000 {

@@ -1,13 +1,14 @@
 //! Queries EC2 and IAM about the instances of one allowed account.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_cloud::aws::ec2::Instance;
 use mintmark_cloud::aws::{Arn, AwsClient, Region};
 use mintmark_cloud::{CloudError, CredentialCache};
 use mintmark_identity::clock::Clock;
+use parking_lot::Mutex;
 
 /// Cached profiles are refreshed five minutes before this TTL expires. Profiles are cached because IAM has much lower
 /// rate limits than EC2, and a fleet uses only a few profiles.
@@ -49,7 +50,7 @@ impl Account {
         profile_arn: &str,
     ) -> Result<Vec<String>, CloudError> {
         let cache = {
-            let mut profiles = self.profiles.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut profiles = self.profiles.lock();
             if profiles.len() >= PROFILES_MAX {
                 profiles.clear();
             }

@@ -4,8 +4,9 @@
 //! this limit does not block other addresses. The caller enforces the timeout.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{CONCURRENT_REVIEWS_MAX, REVIEWS_PER_ADDRESS_MAX};
@@ -47,7 +48,7 @@ impl ReviewSlots {
     }
 
     fn places_from(&self, source_address: &str) -> Arc<Semaphore> {
-        let mut from = self.from.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut from = self.from.lock();
         from.retain(|_, places| Arc::strong_count(places) > 1);
         let places = from.entry(source_address.to_owned());
         let places = places.or_insert_with(|| Arc::new(Semaphore::new(REVIEWS_PER_ADDRESS_MAX)));
@@ -72,7 +73,7 @@ mod tests {
         assert!(take("b").is_some());
         drop(taken);
         assert!(take("a").is_some());
-        let forgotten = places.from.lock().map(|from| from.len());
-        assert_eq!(forgotten.ok(), Some(1));
+        let forgotten = places.from.lock().len();
+        assert_eq!(forgotten, 1);
     }
 }

@@ -1,7 +1,5 @@
 //! Real TLS with a small cluster in memory.
 
-use std::sync::{Mutex, PoisonError};
-
 use axum::extract::{Path as Segments, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -13,6 +11,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_k8s::testing::FakeKubernetesApi;
 use mintmark_runtime::config::{ConfigFormat, parse};
 use mintmark_runtime::testing::MemoryHost;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::settings::RawPsat;
@@ -60,10 +59,7 @@ impl Default for World {
 type Shared = Arc<Mutex<World>>;
 
 fn world(shared: &Shared) -> World {
-    shared
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .clone()
+    shared.lock().clone()
 }
 
 /// A token as Kubernetes makes them, with a signature that only the API could judge.
@@ -157,7 +153,7 @@ impl Bed {
     fn change(&self, change: impl FnOnce(&mut World)) {
         let mut world = World::default();
         change(&mut world);
-        *self.world.lock().unwrap() = world;
+        *self.world.lock() = world;
     }
 
     async fn attest(

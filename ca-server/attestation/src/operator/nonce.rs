@@ -5,12 +5,12 @@
 //! claim, which binds the token to a key.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::{Entropy, draw_bytes};
+use parking_lot::Mutex;
 
 /// How long a user may take to sign in at the provider.
 pub const NONCE_LIFETIME: Duration = Duration::from_secs(10 * 60);
@@ -58,7 +58,7 @@ impl SignInNonces {
         let Some(end) = self.end(nonce).filter(|end| now < *end) else {
             return false;
         };
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         used.retain(|_, end| now < *end);
         used.insert(nonce.to_vec(), end).is_none()
     }
@@ -107,6 +107,6 @@ mod tests {
             let _ = nonces.issue(&entropy, now);
         }
         assert!(nonces.consume(&own, now));
-        assert_eq!(nonces.used.lock().map_or(0, |used| used.len()), 1);
+        assert_eq!(nonces.used.lock().len(), 1);
     }
 }

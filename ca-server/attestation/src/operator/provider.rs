@@ -5,7 +5,7 @@
 //! subject to a size limit and a timeout, and are cached for at most a day. A discovery document for a different issuer
 //! is rejected.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::web::WebClient;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use thiserror::Error;
 use tokio::time::Instant;
@@ -186,7 +187,7 @@ impl OidcProvider {
     }
 
     fn kept(&self, issuer: &str) -> Option<Arc<ProviderMetadata>> {
-        let known = self.metadata.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.metadata.lock();
         known.clone().filter(|known| known.issuer == issuer)
     }
 
@@ -211,7 +212,7 @@ impl OidcProvider {
         match self.fetch(issuer).await {
             Ok(known) => {
                 let known = Arc::new(known);
-                let mut kept = self.metadata.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut kept = self.metadata.lock();
                 *kept = Some(Arc::clone(&known));
                 Ok(known)
             }

@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -18,6 +18,7 @@ use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::disk::Disk;
 use mintmark_state::erased::{is_lost_leaf_placeholder, stored_hash};
 use mintmark_tlog::leaf_hash;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use thiserror::Error;
 
@@ -505,10 +506,7 @@ impl LeafStore {
     }
 
     fn memory(&self) -> MutexGuard<'_, LeafRanges> {
-        self.0
-            .leaf_ranges
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.0.leaf_ranges.lock()
     }
 
     async fn run<R: Send + 'static>(

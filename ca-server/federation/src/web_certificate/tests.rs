@@ -45,7 +45,7 @@ fn write_pair(disk: &dyn Disk, name: &str, is_signed: bool) {
 }
 
 fn shown(certificate: &WebCertificate) -> Option<Arc<CertifiedKey>> {
-    certificate.0.shown.read().unwrap().clone()
+    certificate.0.shown.read().clone()
 }
 
 #[test]

@@ -12,7 +12,7 @@
 //! The schedule is in `mintmark_identity::rotation`, and the state tracks pending acknowledgements.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::vault::keyring::{
@@ -35,6 +35,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::time::Instant;
 

@@ -4,12 +4,13 @@
 //! nonce share a cached statement, because all agents request a statement at once when the bundle changes. The
 //! signature format is defined in `mintmark_identity::statement`.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mintmark_identity::statement::{StatementError, TrustDomainKeyPin, trust_domain_key_pin};
 use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_proto::mintmark::agent::v1::{GetStatementResponse, Statement};
 use mintmark_state::State;
+use parking_lot::Mutex;
 use prost::Message;
 use thiserror::Error;
 
@@ -51,7 +52,7 @@ impl StatementSigner {
             return self.sign_draft(&statement, &key);
         }
         // Held while signing, so that concurrent requests share the result.
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         if let Some((previous, signed)) = &*cached {
             let now_ms = std::mem::replace(&mut statement.time_ms, previous.time_ms);
             if statement == *previous && key.certificate == signed.trust_domain_key_certificate {

@@ -5,7 +5,7 @@
 //! use and is dropped when the authority is removed. A sealed server has no keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mintmark_consensus::Consensus;
 use mintmark_identity::authority_key::AuthorityKey;
@@ -15,6 +15,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, VaultRecord, WrappedDataKey
 use mintmark_runtime::host::Host;
 use mintmark_state::State;
 use mintmark_tlog::note::SignError;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 
 use super::trust_domain_key::{TRUST_DOMAIN_KEY_RECORD, TrustDomainKey, TrustDomainKeyError};
@@ -242,10 +243,7 @@ impl Keyring {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<AuthorityKey>>> {
-        // Poisoning is harmless: every critical section leaves the map consistent.
-        self.authorities
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.authorities.lock()
     }
 }
 

@@ -7,11 +7,12 @@
 //! state on every call.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use mintmark_consensus::NodeId;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::peer_certificate::VerifiedPeer;
+use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
 
 #[derive(Debug)]
@@ -34,7 +35,7 @@ impl VerifiedChainCache {
         trust_domain_keys: &Arc<Vec<Vec<u8>>>,
         now: Timestamp,
     ) -> Option<Arc<VerifiedPeer>> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         let known = known.get(&node)?;
         let is_same = Arc::ptr_eq(&known.trust_domain_keys, trust_domain_keys)
             && known.chain == chain
@@ -55,7 +56,7 @@ impl VerifiedChainCache {
             trust_domain_keys,
             peer: Arc::new(peer),
         };
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.write();
         all.insert(node, known);
     }
 }

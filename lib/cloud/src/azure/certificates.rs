@@ -5,13 +5,14 @@
 //! hosts is contacted. Downloaded certificates are not trusted until the caller has verified the chain.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use der::Decode as _;
 use der::asn1::ObjectIdentifier;
 use http::{Request, Uri};
 use mintmark_identity::pem;
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use x509_cert::Certificate;
 use x509_cert::ext::pkix::AuthorityInfoAccessSyntax;
@@ -88,7 +89,7 @@ impl Intermediates {
 
     fn cache_for(&self, url: &Uri) -> Arc<CredentialCache<Vec<u8>>> {
         let url = url.to_string();
-        let mut by_url = self.by_url.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_url = self.by_url.lock();
         if by_url.len() >= CACHED_URLS_MAX && !by_url.contains_key(&url) {
             by_url.pop_first();
         }

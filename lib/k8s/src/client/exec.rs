@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -13,6 +13,7 @@ use futures_util::future::{BoxFuture, Shared};
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::environment::Environment;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -228,7 +229,7 @@ impl CredentialCache {
     /// Returns the cached credential, or runs the plugin. Cancel safe.
     pub(super) async fn get(&self, plugin: Plugin, now: Timestamp) -> Outcome {
         let outcome = {
-            let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last = self.0.lock();
             last.take_if(|run| run.plugin != plugin || run.is_stale(now));
             let run = last.get_or_insert_with(|| Run::start(plugin));
             run.outcome.clone()
@@ -238,7 +239,7 @@ impl CredentialCache {
 
     /// Records that the API server responded with 401.
     pub(super) fn reject(&self) {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         // A run that is still in progress cannot have produced the rejected credential.
         if let Some(run) = last.as_mut() {
             run.is_rejected = run.outcome.peek().is_some();

@@ -10,13 +10,14 @@
 //! message, must arrive within a deadline. A call may be idle between messages indefinitely.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 
@@ -90,10 +91,7 @@ impl CallMemoryReservation {
                 format!("a message of {length} bytes is too large: the limit is {limit} bytes");
             return Err(Status::out_of_range(text));
         }
-        let mut held = self
-            .reserved_bytes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.reserved_bytes.lock();
         held.grow_to(self.own.saturating_add(length))
             .map_err(|whose| exhausted(&self.metrics, whose))
     }

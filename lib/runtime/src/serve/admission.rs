@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::svid::x509::Certificate;
+use parking_lot::{Mutex, MutexGuard};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -278,7 +279,7 @@ impl ConnectionAdmission {
     }
 
     fn ledger(&self) -> MutexGuard<'_, QuotaLedger> {
-        self.0.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.ledger.lock()
     }
 
     /// Reserves a slot for a newly accepted connection, if the quotas allow it. `expects_tls_handshake` is true if a

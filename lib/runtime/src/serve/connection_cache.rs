@@ -4,7 +4,9 @@
 
 use std::any::Any;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Holds one cached value for a connection. Clones share it.
 #[derive(Clone, Default)]
@@ -25,7 +27,7 @@ impl ConnectionCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<CachedValue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -33,7 +33,9 @@ pub mod survival;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::{Disk, DiskLock, MODE_PARENT_DIRECTORY, READ_LEN_MAX, StoreBackend};
 use async_trait::async_trait;
@@ -230,7 +232,7 @@ impl SimDisk {
     }
 
     fn platter(&self) -> MutexGuard<'_, DiskModel> {
-        self.platter.lock().unwrap_or_else(PoisonError::into_inner)
+        self.platter.lock()
     }
 
     fn live(&self) -> io::Result<MutexGuard<'_, DiskModel>> {

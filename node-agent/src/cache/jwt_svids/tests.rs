@@ -32,7 +32,7 @@ impl Fake {
     }
 
     fn fail(&self, error: Option<IssueError>) {
-        *self.fail.lock().unwrap() = error;
+        *self.fail.lock() = error;
     }
 
     fn calls(&self) -> usize {
@@ -57,7 +57,7 @@ impl SvidIssuer for Fake {
     ) -> Result<IssuedToken, IssueError> {
         self.let_through.acquire().await.unwrap().forget();
         let number = self.calls.fetch_add(1, Ordering::SeqCst) + 1;
-        if let Some(error) = self.fail.lock().unwrap().clone() {
+        if let Some(error) = self.fail.lock().clone() {
             return Err(error);
         }
         Ok(IssuedToken {

@@ -1,11 +1,9 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use mintmark_identity::entropy::SeededEntropy;
+use parking_lot::Mutex;
 use proptest::prelude::*;
 use tonic::Code;
 
@@ -34,8 +32,8 @@ struct Log {
     denied: Mutex<bool>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> parking_lot::MutexGuard<'_, T> {
+    mutex.lock()
 }
 
 /// An open question; it is closed by its end, whichever it is.

@@ -57,16 +57,16 @@ impl Node {
         let (said, counted) = (Arc::clone(&status), Arc::clone(&requests));
         let inspect = move || {
             counted.fetch_add(1, Ordering::SeqCst);
-            let status = *said.lock().unwrap();
+            let status = *said.lock();
             async move { (status, Json(container)) }
         };
         let path = format!("/{{version}}/containers/{}/json", id("a"));
         let version = Arc::new(Mutex::new("1.44"));
         let newest = Arc::clone(&version);
-        let ping = move || async move { [("Api-Version", *newest.lock().unwrap())] };
+        let ping = move || async move { [("Api-Version", *newest.lock())] };
         let wanted = Arc::clone(&version);
         let inspect = move |axum::extract::Path(version): axum::extract::Path<String>| {
-            let speaks_it = version == format!("v{}", wanted.lock().unwrap());
+            let speaks_it = version == format!("v{}", wanted.lock());
             let answer = speaks_it.then(inspect);
             async move {
                 match answer {
@@ -172,11 +172,11 @@ async fn a_group_with_the_name_of_a_container_is_not_the_container() {
 async fn an_engine_that_starts_again_takes_no_identity_away() {
     let node = Node::new().await;
     let before = node.attest().await;
-    *node.status.lock().unwrap() = StatusCode::INTERNAL_SERVER_ERROR;
+    *node.status.lock() = StatusCode::INTERNAL_SERVER_ERROR;
     assert_eq!(node.attest().await, before);
     // One that has never answered.
     let other = Node::new().await;
-    *other.status.lock().unwrap() = StatusCode::INTERNAL_SERVER_ERROR;
+    *other.status.lock() = StatusCode::INTERNAL_SERVER_ERROR;
     let attested = other.attest().await;
     assert!(attested.selectors.is_empty());
     assert!(attested.unreadable[0].reason.contains("returned 500"));
@@ -186,7 +186,7 @@ async fn an_engine_that_starts_again_takes_no_identity_away() {
 async fn an_engine_that_was_replaced_is_asked_in_its_own_version() {
     let node = Node::new().await;
     let before = node.attest().await;
-    *node.version.lock().unwrap() = "1.52";
+    *node.version.lock() = "1.52";
     let requests = node.requests.load(Ordering::SeqCst);
     assert_eq!(node.attest().await, before);
     assert!(

@@ -3,11 +3,7 @@
 //! At most one request is in flight at a time and at most two are sent per second, because the response can be a
 //! megabyte or more on a node with many pods. The last successful response is kept as a fallback.
 
-use std::{
-    fmt, io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, io, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt as _,
@@ -16,6 +12,7 @@ use futures_util::{
 use http::StatusCode;
 use mintmark_k8s::{KubernetesAccess, KubernetesClient, KubernetesEndpoint, KubernetesError};
 use mintmark_runtime::{Host, error_text::describe_with_causes, http::client::HttpError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{CONTAINER_WAIT_TIMEOUT, pods::Pods};
@@ -158,7 +155,7 @@ impl KubeletClient {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Returns true if the connection failed because of a certificate.

@@ -5,7 +5,6 @@
 //! elsewhere. `apply()` checks that the key is the agent's last accepted key.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mintmark_access::{Caller, Permit};
@@ -20,6 +19,7 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_signer::issuance::release::SignedX509;
 use mintmark_state::State;
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 use super::MintmarkAgentService;
@@ -53,7 +53,7 @@ impl ResumeNonces {
     pub fn issue(&self, agent: SpiffeId, tls_exporter: [u8; 32], host: &Host) -> Vec<u8> {
         let nonce = draw_bytes::<NONCE_BYTES>(&*host.entropy);
         let made_at = BootInstant::now(&*host.clock);
-        let mut nonces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nonces = self.0.lock();
         nonces.retain(|_, nonce| made_at.since(nonce.made_at) < NONCE_LIFE);
         if nonces.len() >= NONCES_MAX {
             let oldest = nonces.iter().min_by_key(|(_, nonce)| nonce.made_at);
@@ -82,7 +82,7 @@ impl ResumeNonces {
     ) -> Result<(), ApiError> {
         let nonce: [u8; NONCE_BYTES] =
             nonce.try_into().map_err(|_| ApiError::InvalidResumeNonce)?;
-        let mut nonces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nonces = self.0.lock();
         let found = nonces.remove(&nonce).ok_or(ApiError::InvalidResumeNonce)?;
         let fits = found.agent == *agent
             && found.tls_exporter == *tls_exporter
@@ -250,6 +250,6 @@ mod tests {
         for _ in 0..NONCES_MAX + 5 {
             nonces.issue(agent("a"), [1; 32], &host);
         }
-        assert_eq!(nonces.0.lock().unwrap().len(), NONCES_MAX);
+        assert_eq!(nonces.0.lock().len(), NONCES_MAX);
     }
 }

@@ -7,7 +7,6 @@
 //! signing until relying parties can verify it.
 
 use std::path::PathBuf;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use mintmark_consensus::RaftRole;
@@ -58,8 +57,7 @@ pub struct UpstreamStatus {
 impl AuthorityRotation {
     #[must_use]
     pub fn upstream_status(&self) -> UpstreamStatus {
-        let status = self.0.upstream_status.lock();
-        *status.unwrap_or_else(PoisonError::into_inner)
+        *self.0.upstream_status.lock()
     }
 }
 
@@ -414,8 +412,7 @@ impl Watch<'_> {
         let is_late =
             |one: &Authority| !one.offline || one.tainted || import_due_at(one) <= situation.now;
         let outage = self.failure.as_ref().filter(|_| signs_on_request);
-        let status = self.job.upstream_status.lock();
-        *status.unwrap_or_else(PoisonError::into_inner) = UpstreamStatus {
+        *self.job.upstream_status.lock() = UpstreamStatus {
             failure: outage.map(|failure| (failure.error.cause, failure.since)),
             expires_at: (has_issuers || signs_on_request).then_some(until),
             import_due: is_offline && has_issuers && situation.newest.as_ref().is_some_and(is_late),

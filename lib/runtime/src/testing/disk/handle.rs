@@ -5,7 +5,8 @@
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::disk::DiskLock;
 use redb::{BackendError, StorageBackend};
@@ -136,10 +137,7 @@ impl StorageBackend for SimStore {
 
     fn close(&self) -> io::Result<()> {
         // Taken out first: dropping it takes the disk's lock.
-        let mut held = self
-            .held_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held_lock.lock();
         let taken = held.take();
         drop(held);
         drop(taken);
