@@ -78,7 +78,7 @@ async fn run_checks(
     }
     // Check access first, or the checks would report a missing permission as a cluster problem.
     fetch_status(channel).await?;
-    let mut findings = Box::pin(check_cluster(channel.clone(), None, &connection.context)).await;
+    let mut findings = check_cluster(channel.clone(), None, &connection.context).await;
     findings.sort_by_key(|finding| Reverse(finding.severity));
     let report = Report {
         finished: Instant::now(),

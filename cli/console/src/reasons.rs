@@ -88,7 +88,7 @@ async fn explain_pod(
     let container = pod.inspect().await?;
     let subject = ExplainSubject::Selectors(container.selectors);
     let (found, agent) = tokio::join!(
-        Box::pin(explain(&subject, &connection.context)),
+        explain(&subject, &connection.context),
         Box::pin(agent_on_node(channel, &container.node)),
     );
     let found = found?;
