@@ -27,8 +27,8 @@ use mintmark_proto::convert::ids::{selectors_from_state, selectors_to_state};
 use mintmark_proto::key_binding::is_binding_method;
 use mintmark_proto::mintmark::audit::v1::{Attestation, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    AcknowledgeBundle, AttestNode, BanAgent, CommandResult, EvictAgent, ItemResult, RecordResume,
-    acknowledge_bundle,
+    AcknowledgeBundle, AttestNode, BanAgent, CommandResult, EvictAgent, Intent, ItemResult,
+    RecordResume, acknowledge_bundle,
 };
 use mintmark_proto::mintmark::state::v1::{AttestedNode, Snapshot};
 pub(crate) use mintmark_records::join_token::{
@@ -102,7 +102,7 @@ impl AttestedAgents {
         self.get(id).filter(|node| !node.record.banned)
     }
 
-    pub(crate) fn get_mut(&mut self, id: &SpiffeId) -> Option<&mut AttestedNode> {
+    fn get_mut(&mut self, id: &SpiffeId) -> Option<&mut AttestedNode> {
         self.by_id.get_mut(id).map(|node| &mut node.record)
     }
 
@@ -214,6 +214,36 @@ impl AttestedAgents {
             return Err(CommandRefusal::agent_banned(agent));
         }
         Ok(&node.record)
+    }
+
+    pub(crate) fn promote_pending_svid(&mut self, agent: &SpiffeId) {
+        if let Some(record) = self.get_mut(agent) {
+            promote_pending_svid(record);
+        }
+    }
+
+    /// Records an SVID issued to an agent. The first becomes current at once, and later ones are pending.
+    pub(crate) fn record_svid(
+        &mut self,
+        agent: &SpiffeId,
+        intent: &Intent,
+        is_first: bool,
+        now: Timestamp,
+    ) {
+        let Some(record) = self.get_mut(agent) else {
+            return;
+        };
+        if is_first {
+            record.current_serial.clone_from(&intent.serial);
+            record.pending_key_spki_sha256.clear();
+        } else {
+            record.pending_serial.clone_from(&intent.serial);
+            record
+                .pending_key_spki_sha256
+                .clone_from(&intent.spki_sha256);
+        }
+        record.svid_not_after_ms = record.svid_not_after_ms.max(intent.not_after_ms);
+        record.last_issued_at_ms = now.unix_millis();
     }
 }
 
@@ -570,7 +600,7 @@ impl State {
 
 /// Makes the pending SVID and its key current once the agent has presented that SVID. The previous SVID and key are
 /// invalidated.
-pub(crate) fn promote_pending_svid(record: &mut AttestedNode) {
+fn promote_pending_svid(record: &mut AttestedNode) {
     record.current_serial = std::mem::take(&mut record.pending_serial);
     record.key_spki_sha256 = std::mem::take(&mut record.pending_key_spki_sha256);
 }

@@ -592,8 +592,8 @@ impl State {
         all.into_iter()
     }
 
-    /// Returns the active authority of this kind. It may be tainted or expired, so check `State::may_sign` before using
-    /// it.
+    /// Returns the active authority of this kind. It may be tainted or expired, so check [`State::is_signing_authority`]
+    /// before using it.
     #[must_use]
     pub fn active_authority(&self, kind: AuthorityKind) -> Option<&Authority> {
         self.authorities.active(kind)

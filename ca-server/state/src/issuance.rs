@@ -407,23 +407,10 @@ impl State {
             AgentSvidChange::Next { agent, promote } => (agent, false, promote),
         };
         self.log_agent_svid_update(&agent);
-        let Some(record) = self.nodes.get_mut(&agent) else {
-            return;
-        };
         if promote {
-            crate::agents::promote_pending_svid(record);
+            self.nodes.promote_pending_svid(&agent);
         }
-        if first {
-            record.current_serial.clone_from(&intent.serial);
-            record.pending_key_spki_sha256.clear();
-        } else {
-            record.pending_serial.clone_from(&intent.serial);
-            record
-                .pending_key_spki_sha256
-                .clone_from(&intent.spki_sha256);
-        }
-        record.svid_not_after_ms = record.svid_not_after_ms.max(intent.not_after_ms);
-        record.last_issued_at_ms = now.unix_millis();
+        self.nodes.record_svid(&agent, intent, first, now);
     }
 
     /// Returns the entry for a token exchange intent.
