@@ -29,6 +29,10 @@ pub fn decode_action(action: &[u8]) -> Option<Body> {
 /// Describes an action as a summary line followed by one line per detail. Returns `None` if this build cannot interpret
 /// the bytes, in which case the request cannot be approved.
 #[must_use]
+#[expect(
+    clippy::too_many_lines,
+    reason = "lists every command, so that a new one does not compile without a decision"
+)]
 pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
     match &decode_action(action)? {
         Body::ReadmitInstance(body) => Some(text::readmit_instance(body)),
@@ -62,6 +66,73 @@ pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
         Body::ConnectKubernetesCluster(body) => text::connect_kubernetes_cluster(body),
         Body::ChangeSecretAccess(body) => text::change_secret_access(body),
         // The other commands need no review, or are requested through `AllowOnce`. A test in the state checks this.
-        _ => None,
+        Body::AcknowledgeBundle(_)
+        | Body::ActivateAuthority(_)
+        | Body::AdmitServer(_)
+        | Body::AdoptAgent(_)
+        | Body::AdoptAuthorities(_)
+        | Body::ApproveAction(_)
+        | Body::AttestNode(_)
+        | Body::BanAgent(_)
+        | Body::BeginEpoch(_)
+        | Body::ChangeIncident(_)
+        | Body::ConfirmTrustDomainKey(_)
+        | Body::CreateApiKey(_)
+        | Body::CreateDelegation(_)
+        | Body::CreateJoinToken(_)
+        | Body::CreateSecret(_)
+        | Body::DeleteEntries(_)
+        | Body::DeleteKubernetesCluster(_)
+        | Body::DeleteSecret(_)
+        | Body::DeleteTpmEnrolment(_)
+        | Body::DenyAction(_)
+        | Body::DropDataKeys(_)
+        | Body::EnableGovernance(_)
+        | Body::EndDelegation(_)
+        | Body::EndGrant(_)
+        | Body::EndSession(_)
+        | Body::EraseOperatorName(_)
+        | Body::EvictAgent(_)
+        | Body::ExchangeToken(_)
+        | Body::ForgetServer(_)
+        | Body::HoldIssuing(_)
+        | Body::InitializeCluster(_)
+        | Body::IssueBatch(_)
+        | Body::NoteBackup(_)
+        | Body::OpenIncident(_)
+        | Body::OpenRequest(_)
+        | Body::PrepareAuthority(_)
+        | Body::ProveAuthority(_)
+        | Body::PruneAgents(_)
+        | Body::PruneExpired(_)
+        | Body::PublishAuthority(_)
+        | Body::PutOperator(_)
+        | Body::PutVaultRecord(_)
+        | Body::RecordBundleFetch(_)
+        | Body::RecordBundlePoll(_)
+        | Body::RecordCosignatures(_)
+        | Body::RecordDenial(_)
+        | Body::RecordFindings(_)
+        | Body::RecordReport(_)
+        | Body::RecordResume(_)
+        | Body::RecordSocketUse(_)
+        | Body::RecordSvidPrefix(_)
+        | Body::ReleaseSecret(_)
+        | Body::RemoveFederation(_)
+        | Body::RemoveTokenIssuer(_)
+        | Body::ReplaceDataKey(_)
+        | Body::ReplaceTrustDomainKey(_)
+        | Body::RequestAuthority(_)
+        | Body::ResealVaultRecords(_)
+        | Body::RestoreInstance(_)
+        | Body::RetireAuthority(_)
+        | Body::RevokeApiKey(_)
+        | Body::RevokeJoinToken(_)
+        | Body::RotateApiKey(_)
+        | Body::SignCheckpoint(_)
+        | Body::UpdateSecret(_)
+        | Body::WithdrawAuthenticator(_)
+        | Body::WithholdAccess(_)
+        | Body::WrapDataKey(_) => None,
     }
 }
