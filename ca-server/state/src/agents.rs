@@ -10,6 +10,7 @@ mod commands;
 pub(crate) mod evictions;
 pub(crate) mod instances;
 pub(crate) mod join_tokens;
+mod lost_agents;
 pub(crate) mod node_names;
 pub(crate) mod pending_agents;
 pub(crate) mod tpm_enrolments;
@@ -123,7 +124,7 @@ impl AttestedAgents {
     }
 
     /// Returns the agent that joined using the token with this hash.
-    fn find_by_join_token(&self, token: &[u8; 32]) -> Option<&SpiffeId> {
+    pub(crate) fn find_by_join_token(&self, token: &[u8; 32]) -> Option<&SpiffeId> {
         self.by_token.get(token)
     }
 
@@ -146,7 +147,7 @@ impl AttestedAgents {
             })
     }
 
-    pub(crate) fn put(&mut self, id: SpiffeId, node: AttestedAgent) {
+    fn put(&mut self, id: SpiffeId, node: AttestedAgent) {
         self.remove(&id);
         for selector in &node.selectors {
             self.by_selector.insert(selector, &id);
@@ -160,7 +161,7 @@ impl AttestedAgents {
         self.by_id.insert(id, node);
     }
 
-    pub(crate) fn remove(&mut self, id: &SpiffeId) -> Option<AttestedAgent> {
+    fn remove(&mut self, id: &SpiffeId) -> Option<AttestedAgent> {
         let node = self.by_id.remove(id)?;
         if let Some(token) = join_token_hash(id) {
             self.by_token.remove(&token);
@@ -424,7 +425,7 @@ impl State {
         Ok(result)
     }
 
-    pub(crate) fn ban_agent(
+    fn ban_agent(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &BanAgent,

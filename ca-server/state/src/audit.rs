@@ -185,7 +185,7 @@ impl State {
         if leaf.decision == DECISION_ACCEPTED && !context.changes.is_empty() {
             let request = context
                 .approval
-                .and_then(|one| self.action_request(&one.request));
+                .and_then(|one| self.approvals.request(&one.request));
             let requested_at_ms = request.map_or(0, |request| request.opened_at_ms);
             attach_pending_change(leaf, &mut context.changes, requested_at_ms);
         }

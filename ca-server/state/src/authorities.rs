@@ -82,7 +82,7 @@ impl Authorities {
         now.unix_millis().max(newest.saturating_add(1))
     }
 
-    pub(crate) fn put(&mut self, authority: Authority) {
+    fn put(&mut self, authority: Authority) {
         self.by_id.insert(authority.id.clone(), authority);
     }
 

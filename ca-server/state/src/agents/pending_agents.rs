@@ -82,29 +82,6 @@ impl State {
             || selector.as_ref().is_some_and(selects)
     }
 
-    /// Returns the placeholder ID of this token's agent, and its real ID if it has joined.
-    pub(crate) fn agent_ids_of_token(&self, hash: &[u8; 32]) -> Vec<SpiffeId> {
-        let domain = self.trust_domain();
-        let pending = domain.and_then(|domain| name_of_token(domain, hash));
-        let joined = self.nodes.find_by_join_token(hash).cloned();
-        pending.into_iter().chain(joined).collect()
-    }
-
-    /// Returns the child entries and node aliases of this token's agent, whether or not it has joined.
-    pub(crate) fn entries_of_agent_with_token(&self, hash: &[u8; 32]) -> Vec<&RegistrationEntry> {
-        let mut entries = Vec::new();
-        for name in self.agent_ids_of_token(hash) {
-            entries.extend(self.entries.with_parent(&name));
-            let selector = Selector::new(AGENT_ID_SELECTOR, name.as_str()).ok();
-            entries.extend(
-                selector
-                    .iter()
-                    .flat_map(|one| self.entries.with_selector(one)),
-            );
-        }
-        entries
-    }
-
     /// Migrates entries from earlier formats, which contain tokens in plaintext.
     pub(crate) fn hide_all_join_tokens(&mut self, context: &mut ApplyContext<'_>) {
         let concealed = self.entries.iter().filter_map(|old| {
@@ -119,7 +96,7 @@ impl State {
     }
 
     /// Switches entries to the real ID of an agent that has joined.
-    pub(crate) fn use_joined_id_in_entries(
+    pub(super) fn use_joined_id_in_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         agent: &SpiffeId,

@@ -37,7 +37,7 @@ impl Authorities {
     }
 
     /// Permanently removes a foreign authority from the bundle. Returns true if it was there.
-    pub(crate) fn revoke_foreign(&mut self, id: &str) -> bool {
+    pub(super) fn revoke_foreign(&mut self, id: &str) -> bool {
         let found = self.foreign_by_id.get_mut(id);
         let found = found.filter(|authority| is_in_bundle(authority));
         let is_there = found.is_some();

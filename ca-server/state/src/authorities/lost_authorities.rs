@@ -61,6 +61,21 @@ impl State {
         }
         Ok(CommandResult::default())
     }
+
+    /// Removes from the bundle any authorities that were revoked during the lost period. Even the active authority can
+    /// be removed, because nothing in this epoch depends on it yet.
+    pub(crate) fn revoke_lost(&mut self, ids: &[String]) {
+        for id in ids {
+            self.authorities.revoke_foreign(id);
+            let Some(mut authority) = self.authorities.get(id).cloned() else {
+                continue;
+            };
+            authority.tainted = true;
+            authority.state = AuthorityState::Revoked.into();
+            self.vault.remove_record(&authority.vault_record);
+            self.authorities.put(authority);
+        }
+    }
 }
 
 /// Read access to authorities that may have been lost.

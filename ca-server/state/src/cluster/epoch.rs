@@ -14,17 +14,14 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::x509pop::is_certificate_selector;
-use mintmark_proto::convert::ids::selectors_to_state;
 use mintmark_proto::mintmark::audit::v1::{Attestation, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    AdoptAgent, BanAgent, BeginEpoch, CommandResult, HoldIssuing, LostBan, NoteBackup, Refusal,
+    AdoptAgent, BeginEpoch, CommandResult, HoldIssuing, LostBan, NoteBackup, Refusal,
 };
-use mintmark_proto::mintmark::state::v1::{
-    AttestedNode, AuthorityState, FormerServer, Hold, Rebirth, Server, Snapshot,
-};
+use mintmark_proto::mintmark::state::v1::{FormerServer, Hold, Rebirth, Server, Snapshot};
 
 use crate::State;
-use crate::agents::{AttestedAgent, JOIN_TOKEN_METHOD, RESUME_OFFLINE_MAX};
+use crate::agents::RESUME_OFFLINE_MAX;
 use crate::cluster::servers::{check_server, first_id_of_epoch};
 use crate::cluster::settings::{EPOCH_MAX, check_log_key};
 use crate::core::apply_context::{
@@ -188,16 +185,8 @@ impl State {
         }
         let denied = body.denied_agents.iter();
         for agent in denied.filter_map(|agent| SpiffeId::parse(agent).ok()) {
-            if self.nodes.get(&agent).is_some() {
-                continue;
-            }
-            // Add a temporary record, because audit events redact the ID of a join-token agent that has no record. This
-            // agent's token has already been used, so it is no longer secret.
-            let record = unknown_agent(&agent, context.now);
-            self.nodes.put(agent.clone(), record);
             let leaf = denial(context, "agent.evict", agent.as_str());
-            self.append_leaf(context, leaf);
-            self.nodes.remove(&agent);
+            self.record_lost_eviction(context, &agent, leaf);
         }
     }
 
@@ -221,29 +210,6 @@ impl State {
             Ok((self.parse_agent_id(&ban.agent_id)?, certificate))
         };
         bans.iter().map(parse).collect()
-    }
-
-    /// Stores a banned record even if the agent is unknown, because an eviction alone would not prevent it from
-    /// attesting again.
-    fn restore_ban(
-        &mut self,
-        context: &mut ApplyContext<'_>,
-        agent: &SpiffeId,
-        certificate: Option<Selector>,
-    ) -> Decision<CommandResult> {
-        let known = self.nodes.get(agent).cloned();
-        let mut node = known.unwrap_or_else(|| unknown_agent(agent, context.now));
-        if let Some(certificate) = certificate {
-            // The agent may have re-attested with a newer certificate in the meantime.
-            node.selectors.retain(|one| !is_certificate_selector(one));
-            node.selectors.insert(certificate);
-            node.record.selectors = selectors_to_state(&node.selectors);
-        }
-        self.log_agent_change(agent, Some(&node.selectors));
-        self.nodes.put(agent.clone(), node);
-        self.use_joined_id_in_entries(context, agent);
-        let agent_id = agent.to_string();
-        self.ban_agent(context, &BanAgent { agent_id })
     }
 
     fn check_epoch(&self, context: &ApplyContext<'_>, body: &BeginEpoch) -> Decision<Rebirth> {
@@ -371,21 +337,6 @@ impl State {
         }
     }
 
-    /// Removes from the bundle any authorities that were revoked during the lost period. Even the active authority can
-    /// be removed, because nothing in this epoch depends on it yet.
-    fn revoke_lost(&mut self, ids: &[String]) {
-        for id in ids {
-            self.authorities.revoke_foreign(id);
-            let Some(mut authority) = self.authorities.get(id).cloned() else {
-                continue;
-            };
-            authority.tainted = true;
-            authority.state = AuthorityState::Revoked.into();
-            self.vault.remove_record(&authority.vault_record);
-            self.authorities.put(authority);
-        }
-    }
-
     /// Records the denials as evictions, so that they still apply when the next epoch replaces the list.
     fn remember_denied(&mut self, rebirth: &Rebirth, now: Timestamp) {
         let Some(evictions) = &mut self.evictions else {
@@ -413,27 +364,13 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_EPOCHS)?;
         let agent = self.check_adoption(body, context.now)?;
-        let (key, serial) = (body.key_spki_sha256.clone(), serial(&body.serial)?);
-        let old = self.nodes.get(&agent).cloned();
-        let mut node = old.unwrap_or_else(|| unknown_agent(&agent, context.now));
-        node.record = AttestedNode {
-            key_spki_sha256: key.clone(),
-            pending_key_spki_sha256: Vec::new(),
-            current_serial: body.serial.clone(),
-            pending_serial: Vec::new(),
-            svid_not_after_ms: node.record.svid_not_after_ms.max(body.not_after_ms),
-            last_issued_at_ms: body.issued_at_ms,
-            ..node.record
-        };
-        let record = node.record.clone();
-        self.log_agent_change(&agent, Some(&node.selectors));
-        self.log_agent_svid_update(&agent);
-        self.nodes.put(agent.clone(), node);
+        let serial = serial(&body.serial)?;
+        let record = self.record_lost_svid(&agent, body, context.now);
         self.serials.insert(serial, body.not_after_ms);
         let leaf = Leaf {
             attestation: Some(Attestation {
                 method: "lost-svid".to_owned(),
-                spki_sha256: key,
+                spki_sha256: body.key_spki_sha256.clone(),
                 ..Attestation::default()
             }),
             ..leaf_with_subject(context, "agent.adopt", agent.to_string())
@@ -552,20 +489,4 @@ impl State {
 fn serial(bytes: &[u8]) -> Decision<[u8; SERIAL_LENGTH]> {
     let serial = <[u8; SERIAL_LENGTH]>::try_from(bytes);
     serial.map_err(|_| CommandRefusal::invalid("the serial number must be 16 bytes"))
-}
-
-/// Builds the record of an agent that attested during the lost period. Its selectors are unknown.
-fn unknown_agent(agent: &SpiffeId, now: Timestamp) -> AttestedAgent {
-    let method = agent.path().split('/').nth(3).unwrap_or_default();
-    AttestedAgent {
-        record: AttestedNode {
-            agent_id: agent.to_string(),
-            attestation_type: method.to_owned(),
-            // Every method except join tokens can re-attest, even with a new key.
-            can_reattest: method != JOIN_TOKEN_METHOD,
-            attested_at_ms: now.unix_millis(),
-            ..AttestedNode::default()
-        },
-        selectors: Default::default(),
-    }
 }

@@ -191,6 +191,10 @@ impl Approvals {
             }
         }
     }
+
+    pub(crate) fn request(&self, id: &RequestId) -> Option<&ActionRequest> {
+        self.requests.get(id)
+    }
 }
 
 fn encode_holders((id, since): (&GrantId, &Timestamp)) -> pb::NewHolders {
@@ -384,7 +388,7 @@ impl State {
     /// Returns the request with this ID.
     #[must_use]
     pub fn action_request(&self, id: &RequestId) -> Option<&ActionRequest> {
-        self.approvals.requests.get(id)
+        self.approvals.request(id)
     }
 
     /// Iterates over all retained requests, ordered by ID.

@@ -26,6 +26,7 @@ use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_records::join_token::name_of_token;
 
 pub use self::edges::{Step, Via};
 pub(crate) use self::guards::Assigner;
@@ -230,6 +231,14 @@ impl State {
                     .collect()
             }
         }
+    }
+
+    /// Returns the placeholder ID of this token's agent, and its real ID if it has joined.
+    fn agent_ids_of_token(&self, hash: &[u8; 32]) -> Vec<SpiffeId> {
+        let domain = self.trust_domain();
+        let pending = domain.and_then(|domain| name_of_token(domain, hash));
+        let joined = self.nodes.find_by_join_token(hash).cloned();
+        pending.into_iter().chain(joined).collect()
     }
 
     fn own_privileges(&self, holder: Holder<'_>) -> Vec<Privilege<'_>> {

@@ -13,6 +13,8 @@ use mintmark_governance::operator::OperatorId;
 use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::selector::{AGENT_ID_SELECTOR, Selector};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::raft::v1::actor::Kind;
@@ -160,5 +162,20 @@ impl State {
             level.retain(|id| ids.insert(id.clone()));
         }
         ids
+    }
+
+    /// Returns the child entries and node aliases of this token's agent, whether or not it has joined.
+    fn entries_of_agent_with_token(&self, hash: &[u8; 32]) -> Vec<&RegistrationEntry> {
+        let mut entries = Vec::new();
+        for name in self.agent_ids_of_token(hash) {
+            entries.extend(self.entries.with_parent(&name));
+            let selector = Selector::new(AGENT_ID_SELECTOR, name.as_str()).ok();
+            entries.extend(
+                selector
+                    .iter()
+                    .flat_map(|one| self.entries.with_selector(one)),
+            );
+        }
+        entries
     }
 }
