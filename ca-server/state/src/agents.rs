@@ -246,6 +246,13 @@ impl AttestedAgents {
         record.svid_not_after_ms = record.svid_not_after_ms.max(intent.not_after_ms);
         record.last_issued_at_ms = now.unix_millis();
     }
+
+    /// Returns true if the text is the ID of an agent that has joined, or one of its node selectors.
+    pub(crate) fn is_attested_path(&self, text: &str) -> bool {
+        let of_node = text.strip_prefix(AGENT_ID_SELECTOR);
+        let id = of_node.and_then(|rest| rest.strip_prefix(':'));
+        SpiffeId::parse(id.unwrap_or(text)).is_ok_and(|id| self.get(&id).is_some())
+    }
 }
 
 impl State {
@@ -284,8 +291,8 @@ impl State {
             selectors.extend(self.check_enrolled(&agent, body)?);
         }
         match self.nodes.get(&agent) {
-            Some(_) => self.check_witness_quorum_for_renewal(now)?,
-            None => self.check_witness_quorum_for_new_identity(now)?,
+            Some(_) => self.witnesses.check_witness_quorum_for_renewal(now)?,
+            None => self.witnesses.check_witness_quorum_for_new_identity(now)?,
         }
         Ok(CheckedAttestation {
             agent,

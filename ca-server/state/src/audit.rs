@@ -10,8 +10,6 @@ pub(crate) mod witnesses;
 
 use std::collections::VecDeque;
 
-use mintmark_identity::selector::AGENT_ID_SELECTOR;
-use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal};
@@ -191,29 +189,8 @@ impl State {
         }
         let change = leaf.change.take();
         let mut change = change.filter(|_| self.format_version() >= FORMAT_GUARDS)?;
-        self.withhold_tokens(&mut change);
+        self.tokens.withhold_tokens(&mut change);
         Some(change)
-    }
-
-    /// Redacts unused join tokens from a change. The rest of each value is preserved, so that a value cannot be hidden
-    /// from the policy by making it resemble an agent's path.
-    pub(crate) fn withhold_tokens(&self, change: &mut Change) {
-        let values = change.fields.iter_mut().flat_map(|field| {
-            let changed = field.before.iter_mut().chain(&mut field.after);
-            changed.chain(&mut field.unchanged)
-        });
-        for text in values.filter(|text| text.contains(JOIN_TOKEN_PATH_PREFIX)) {
-            let original = text.clone();
-            for rest in original.split(JOIN_TOKEN_PATH_PREFIX).skip(1) {
-                let is_end = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '-' | '_');
-                let token = rest.split(is_end).next().unwrap_or_default();
-                let stored = self.tokens.get(&Sha256::digest(token).into());
-                if stored.is_some_and(|one| one.consumed_by_spki_sha256.is_empty()) {
-                    let path = |end| format!("{JOIN_TOKEN_PATH_PREFIX}{end}");
-                    *text = text.replace(&path(token), &path(WITHHELD_TOKEN));
-                }
-            }
-        }
     }
 
     /// Appends a leaf for a refusal, unless the refusal is not audited. Returns the leaf's index, or 0 if no leaf was
@@ -234,17 +211,10 @@ impl State {
     /// consumed.
     fn hide_tokens(&self, leaf: &mut Leaf) {
         for text in identities(leaf) {
-            if text.contains(JOIN_TOKEN_PATH_PREFIX) && !self.is_attested_path(text) {
+            if text.contains(JOIN_TOKEN_PATH_PREFIX) && !self.nodes.is_attested_path(text) {
                 *text = commitment(text);
             }
         }
-    }
-
-    /// Returns true if the text is the ID of an agent that has joined, or one of its node selectors.
-    fn is_attested_path(&self, text: &str) -> bool {
-        let of_node = text.strip_prefix(AGENT_ID_SELECTOR);
-        let id = of_node.and_then(|rest| rest.strip_prefix(':'));
-        SpiffeId::parse(id.unwrap_or(text)).is_ok_and(|id| self.nodes.get(&id).is_some())
     }
 }
 

@@ -422,6 +422,31 @@ impl RegistrationEntries {
     pub(crate) fn count_of_cluster(&self, name: &str) -> usize {
         self.by_cluster.count(&name.to_owned())
     }
+
+    /// Returns an entry if it is live and still at this revision.
+    pub(crate) fn entry_at_revision(
+        &self,
+        id: &str,
+        revision: u64,
+        now: Timestamp,
+    ) -> Decision<&RegistrationEntry> {
+        let id = EntryId::parse(id).map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        let entry = self.get(&id).filter(|entry| entry.is_live(now));
+        let entry = entry.ok_or_else(|| CommandRefusal::no_entry(&id))?;
+        match entry.revision == revision {
+            true => Ok(entry),
+            false => Err(CommandRefusal::entry_changed(&id, entry.revision, revision)),
+        }
+    }
+
+    /// Returns true if an unexpired admin entry exists for this identity.
+    pub(crate) fn is_admin(&self, now: Timestamp, id: &str) -> bool {
+        let Ok(id) = SpiffeId::parse(id) else {
+            return false;
+        };
+        self.with_spiffe_id(&id)
+            .any(|entry| entry.admin && entry.is_live(now))
+    }
 }
 
 /// Returns the selector under which a node alias is indexed, or `None` if the entry is not a node alias.
@@ -502,7 +527,8 @@ impl State {
             let existing = context.can_see(existing).then(|| existing.into());
             return Err(Box::new((refused, existing)));
         }
-        self.check_witness_quorum_for_new_identity(context.now)
+        self.witnesses
+            .check_witness_quorum_for_new_identity(context.now)
             .map_err(|refused| Box::new((refused, None)))?;
         entry.created_at = context.now.floor_to_second();
         entry.revision = self.entries.deleted_revision_max.saturating_add(1);
@@ -573,7 +599,9 @@ impl State {
         update: &update_entries::Update,
     ) -> ItemResult {
         let wire = update.entry.clone().unwrap_or_default();
-        let witnessed = self.check_witness_quorum_for_new_identity(context.now);
+        let witnessed = self
+            .witnesses
+            .check_witness_quorum_for_new_identity(context.now);
         let accepted = witnessed
             .and_then(|()| self.acceptable_update(context, &wire, update.expected_revision));
         match accepted {

@@ -21,11 +21,11 @@ use mintmark_proto::mintmark::raft::v1::intent::{
     AgentSubject, EntrySubject, Kind, ServerSubject, Subject,
 };
 use mintmark_proto::mintmark::raft::v1::{CommandResult, Intent, IssueBatch, ItemResult, Refusal};
-use mintmark_proto::mintmark::state::v1::{AuthorityKind, Snapshot};
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, LiveSerial, Snapshot};
 
 pub use self::commands::intent_format;
 use crate::State;
-use crate::authorities::millis;
+use crate::authorities::{Authorities, millis};
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
 use crate::core::format::{FORMAT_PARENT_EXPIRY, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -84,6 +84,16 @@ impl UnexpiredSerials {
         }
         Ok(decoded)
     }
+
+    pub(crate) fn live_serials(&self) -> Vec<LiveSerial> {
+        let serials = self.iter();
+        serials
+            .map(|(serial, not_after_ms)| LiveSerial {
+                serial: serial.to_vec(),
+                not_after_ms,
+            })
+            .collect()
+    }
 }
 
 /// The effect of an accepted intent on its agent.
@@ -102,6 +112,29 @@ struct CheckedSubject {
     /// Maximum lifetime, excluding backdating.
     ttl_max: std::time::Duration,
     handover: AgentSvidChange,
+}
+
+impl Authorities {
+    /// Checks that the authority is the active authority of its kind, is not tainted, and does not expire before the
+    /// SVID.
+    fn check_authority(&self, now: Timestamp, intent: &Intent) -> Decision<()> {
+        let refuse = |detail: &str| Err(CommandRefusal::new(Refusal::Authority, detail));
+        let Some(authority) = self.get(&intent.authority_id) else {
+            return refuse("there is no such authority");
+        };
+        if Some(authority.kind()) != authority_kind(intent.kind()) {
+            return refuse("the authority is of a different kind");
+        }
+        if !self.may_sign(authority, now) {
+            return refuse("the authority is inactive, tainted or expired");
+        }
+        if intent.not_before_ms < authority.not_before_ms
+            || intent.not_after_ms > authority.not_after_ms
+        {
+            return refuse("the SVID's validity period exceeds that of its authority");
+        }
+        Ok(())
+    }
 }
 
 impl State {
@@ -171,7 +204,8 @@ impl State {
             Subject::AdminMint(_) => {
                 let minted = self.mint_subject(context, intent, &spiffe_id);
                 minted.and_then(|it| {
-                    self.check_witness_quorum_for_new_identity(context.now)
+                    self.witnesses
+                        .check_witness_quorum_for_new_identity(context.now)
                         .map(|()| it)
                 })
             }
@@ -201,7 +235,7 @@ impl State {
                 "only workloads can act on behalf of a user",
             ));
         }
-        self.check_authority(context.now, intent)?;
+        self.authorities.check_authority(context.now, intent)?;
         check_clock(context.now, intent, subjected.ttl_max)?;
         if let Some(serial) = serial(intent)
             && self.serials.contains(&serial)
@@ -240,9 +274,10 @@ impl State {
             let detail = format!("entry {id} is not under {agent}");
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
-        self.check_assignments(&agent, entry)?;
+        self.kubernetes.check_assignments(&agent, entry)?;
         check_same_id(spiffe_id, &entry.spiffe_id)?;
-        self.check_witness_quorum_for_entry(now, &entry.id)?;
+        self.witnesses
+            .check_witness_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
         let mut ttl_max = match intent.kind() {
             Kind::X509 => policy.x509_svid_ttl_for(entry.x509_svid_ttl),
@@ -269,10 +304,10 @@ impl State {
         let agent = self.parse_agent_id(&subject.agent_id)?;
         let record = self.nodes.active_agent(&agent)?;
         check_same_id(spiffe_id, &agent)?;
-        self.check_cluster_not_deleted(&agent)?;
+        self.kubernetes.check_cluster_not_deleted(&agent)?;
         match record.svid_not_after_ms {
-            0 => self.check_witness_quorum_for_new_identity(now)?,
-            _ => self.check_witness_quorum_for_renewal(now)?,
+            0 => self.witnesses.check_witness_quorum_for_new_identity(now)?,
+            _ => self.witnesses.check_witness_quorum_for_renewal(now)?,
         }
         let presented = &subject.presented_serial;
         let refuse = |detail: &str| {
@@ -359,27 +394,6 @@ impl State {
             ttl_max,
             handover: AgentSvidChange::None,
         })
-    }
-
-    /// Checks that the authority is the active authority of its kind, is not tainted, and does not expire before the
-    /// SVID.
-    fn check_authority(&self, now: Timestamp, intent: &Intent) -> Decision<()> {
-        let refuse = |detail: &str| Err(CommandRefusal::new(Refusal::Authority, detail));
-        let Some(authority) = self.authorities.get(&intent.authority_id) else {
-            return refuse("there is no such authority");
-        };
-        if Some(authority.kind()) != authority_kind(intent.kind()) {
-            return refuse("the authority is of a different kind");
-        }
-        if !self.authorities.may_sign(authority, now) {
-            return refuse("the authority is inactive, tainted or expired");
-        }
-        if intent.not_before_ms < authority.not_before_ms
-            || intent.not_after_ms > authority.not_after_ms
-        {
-            return refuse("the SVID's validity period exceeds that of its authority");
-        }
-        Ok(())
     }
 
     fn take_effect(&mut self, now: Timestamp, intent: &Intent, handover: AgentSvidChange) {

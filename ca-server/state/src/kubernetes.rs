@@ -47,6 +47,68 @@ impl ConnectedClusters {
     pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
         snapshot.kubernetes_clusters = self.0.values().map(ConnectedCluster::encode).collect();
     }
+
+    pub(crate) fn check_confined_deletion(&self, actor: &Actor, id: &EntryId) -> Decision<()> {
+        let cluster = self.0.get(&actor.kubernetes_cluster);
+        cluster.map_or(Ok(()), |cluster| cluster.check_owns_entry(id))
+    }
+
+    /// Checks a connected cluster's federation changes. The general federation rules then prevent a manager from
+    /// modifying federations that it did not create.
+    pub(crate) fn check_confined_federation(&self, actor: &Actor, body: &Body) -> Decision<()> {
+        let Some(cluster) = self.0.get(&actor.kubernetes_cluster) else {
+            return Ok(());
+        };
+        let (domain, manager) = match body {
+            Body::PutFederation(put) => {
+                cluster.check_federation(&put.trust_domain)?;
+                (&put.trust_domain, &put.managed_by)
+            }
+            Body::RemoveFederation(remove) => (&remove.trust_domain, &remove.managed_by),
+            _ => return Ok(()),
+        };
+        match *manager == federation_manager(cluster.name()) {
+            true => Ok(()),
+            false => Err(CommandRefusal::federation_not_assigned(
+                domain,
+                cluster.name(),
+            )),
+        }
+    }
+
+    /// Checks that no assignment prevents this agent's node from obtaining the entry's SVIDs and secrets.
+    pub(crate) fn check_assignments(
+        &self,
+        agent: &SpiffeId,
+        entry: &RegistrationEntry,
+    ) -> Decision<()> {
+        let manager = cluster_of_entry(&entry.id);
+        if let Some(manager) = manager.and_then(|name| self.0.get(name)) {
+            manager.check_entry(entry)?;
+            // Without this check, an entry under a shared parent could become the default identity of another cluster's
+            // pods.
+            if cluster_of_agent(agent) != Some(manager.name()) {
+                return Err(CommandRefusal::parent_not_of_cluster(agent, manager.name()));
+            }
+        }
+        let Some(cluster) = self.connected_cluster_of(agent) else {
+            return Ok(());
+        };
+        // Clusters may share identities, but must not obtain each other's DNS names or secrets.
+        if manager.is_some() {
+            cluster.check_owns_entry(&entry.id)?;
+        }
+        cluster.check_identity(&entry.spiffe_id)
+    }
+
+    pub(crate) fn check_cluster_not_deleted(&self, agent: &SpiffeId) -> Decision<()> {
+        let cluster = self.connected_cluster_of(agent);
+        cluster.map_or(Ok(()), ConnectedCluster::check_not_deleted)
+    }
+
+    fn connected_cluster_of(&self, agent: &SpiffeId) -> Option<&ConnectedCluster> {
+        self.0.get(cluster_of_agent(agent)?)
+    }
 }
 
 impl State {
@@ -122,71 +184,9 @@ impl State {
         cluster.check_has_room(own, free)
     }
 
-    pub(crate) fn check_confined_deletion(&self, actor: &Actor, id: &EntryId) -> Decision<()> {
-        let cluster = self.connected_cluster(&actor.kubernetes_cluster);
-        cluster.map_or(Ok(()), |cluster| cluster.check_owns_entry(id))
-    }
-
-    /// Checks a connected cluster's federation changes. The general federation rules then prevent a manager from
-    /// modifying federations that it did not create.
-    pub(crate) fn check_confined_federation(&self, actor: &Actor, body: &Body) -> Decision<()> {
-        let Some(cluster) = self.connected_cluster(&actor.kubernetes_cluster) else {
-            return Ok(());
-        };
-        let (domain, manager) = match body {
-            Body::PutFederation(put) => {
-                cluster.check_federation(&put.trust_domain)?;
-                (&put.trust_domain, &put.managed_by)
-            }
-            Body::RemoveFederation(remove) => (&remove.trust_domain, &remove.managed_by),
-            _ => return Ok(()),
-        };
-        match *manager == federation_manager(cluster.name()) {
-            true => Ok(()),
-            false => Err(CommandRefusal::federation_not_assigned(
-                domain,
-                cluster.name(),
-            )),
-        }
-    }
-
     /// Returns false if a Kubernetes cluster's assignment prevents the agent's node from using this entry.
     #[must_use]
     pub fn assignments_allow(&self, agent: &SpiffeId, entry: &RegistrationEntry) -> bool {
-        self.check_assignments(agent, entry).is_ok()
-    }
-
-    /// Checks that no assignment prevents this agent's node from obtaining the entry's SVIDs and secrets.
-    pub(crate) fn check_assignments(
-        &self,
-        agent: &SpiffeId,
-        entry: &RegistrationEntry,
-    ) -> Decision<()> {
-        let manager = cluster_of_entry(&entry.id);
-        if let Some(manager) = manager.and_then(|name| self.connected_cluster(name)) {
-            manager.check_entry(entry)?;
-            // Without this check, an entry under a shared parent could become the default identity of another cluster's
-            // pods.
-            if cluster_of_agent(agent) != Some(manager.name()) {
-                return Err(CommandRefusal::parent_not_of_cluster(agent, manager.name()));
-            }
-        }
-        let Some(cluster) = self.connected_cluster_of(agent) else {
-            return Ok(());
-        };
-        // Clusters may share identities, but must not obtain each other's DNS names or secrets.
-        if manager.is_some() {
-            cluster.check_owns_entry(&entry.id)?;
-        }
-        cluster.check_identity(&entry.spiffe_id)
-    }
-
-    pub(crate) fn check_cluster_not_deleted(&self, agent: &SpiffeId) -> Decision<()> {
-        let cluster = self.connected_cluster_of(agent);
-        cluster.map_or(Ok(()), ConnectedCluster::check_not_deleted)
-    }
-
-    fn connected_cluster_of(&self, agent: &SpiffeId) -> Option<&ConnectedCluster> {
-        self.connected_cluster(cluster_of_agent(agent)?)
+        self.kubernetes.check_assignments(agent, entry).is_ok()
     }
 }

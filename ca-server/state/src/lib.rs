@@ -34,7 +34,6 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, Command, CommandResult, Refusal};
-use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 pub use agents::evictions::EVICTIONS_MAX;
@@ -118,7 +117,8 @@ pub use secrets::{SECRETS_MAX, SECRETS_PER_TENANT_MAX};
 use core::apply_context::ApplyContext;
 use core::command::ReplicatedCommand as _;
 use core::event::History;
-use core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
+use core::idempotency::IdempotencyLookup;
+use core::refusals::{CommandRefusal, expand_refusal_reasons};
 
 /// The outcome of applying one command.
 #[derive(Debug, Clone, PartialEq)]
@@ -312,7 +312,7 @@ impl State {
         if self.cluster.is_none() && !matches!(body, Body::InitializeCluster(_)) {
             return core::refusals::not_initialized_refusal().into_command_result();
         }
-        let remembered = match self.remembered(context, command, body) {
+        let remembered = match self.idempotency.remembered(context, command, body) {
             Ok(IdempotencyLookup::Result(result)) => return *result,
             Ok(IdempotencyLookup::Key(key)) => Ok(key),
             Err(refused) => Err(refused),
@@ -351,45 +351,6 @@ impl State {
         }
         result
     }
-
-    /// Returns the result of an earlier command with the same idempotency key, or the key under which to store this
-    /// command's result.
-    fn remembered(
-        &self,
-        context: &ApplyContext<'_>,
-        command: &Command,
-        body: &Body,
-    ) -> Decision<IdempotencyLookup> {
-        if command.idempotency_key.is_empty() || matches!(body, Body::IssueBatch(_)) {
-            return Ok(IdempotencyLookup::Key(None));
-        }
-        let Ok(key) = core::idempotency::IdempotencyKey::try_from(&*command.idempotency_key) else {
-            return Err(CommandRefusal::invalid(
-                "the idempotency key must have 16 bytes",
-            ));
-        };
-        let mut hasher = Sha256::new();
-        hasher.update(context.request_sha256);
-        // Exclude the policy fields, so that a retried command still matches if the policy was re-evaluated in the
-        // meantime.
-        let actor = Actor {
-            policy_revision: 0,
-            policy_approvals: 0,
-            ..context.actor.clone()
-        };
-        hasher.update(actor.encode_to_vec());
-        let request = hasher.finalize().into();
-        Ok(match self.idempotency.find(&key, &request, context.now)? {
-            Some(result) => IdempotencyLookup::Result(Box::new(result)),
-            None => IdempotencyLookup::Key(Some((key, request))),
-        })
-    }
-}
-
-/// The outcome of looking up a command's idempotency key.
-enum IdempotencyLookup {
-    Result(Box<CommandResult>),
-    Key(Option<(core::idempotency::IdempotencyKey, [u8; 32])>),
 }
 
 /// Returns true if the result should be stored and returned again for retries. Stale commands are rebuilt and resent

@@ -97,6 +97,24 @@ impl WorkloadSecrets {
             None => Ok(()),
         }
     }
+
+    /// Returns the secret if the actor has `permission` on it. A secret that the actor cannot see is reported as not
+    /// found.
+    fn managed_secret(
+        &self,
+        context: &ApplyContext<'_>,
+        permission: Permission,
+        name: &str,
+    ) -> Decision<&WorkloadSecret> {
+        let parsed = SecretName::parse(name);
+        let parsed = parsed.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        let seen = context.roles.scopes_for(Permission::Read);
+        let secret = self.by_name.get(&parsed);
+        let secret = secret.filter(|secret| seen.contains_scope(&secret.scope));
+        let secret = secret.ok_or_else(|| CommandRefusal::no_secret(&parsed))?;
+        check_secret_right(&context.roles, permission, secret)?;
+        Ok(secret)
+    }
 }
 
 pub(crate) fn secret_leaf_subject(name: &str) -> String {
@@ -178,7 +196,9 @@ impl State {
         body: &UpdateSecret,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
-        let old = self.managed_secret(context, Permission::Register, &body.name)?;
+        let old = self
+            .secrets
+            .managed_secret(context, Permission::Register, &body.name)?;
         let before = Some(secret_fields(old));
         let mut new = old.clone();
         let old_record = secret_vault_record_name(&old.name, old.version);
@@ -215,7 +235,9 @@ impl State {
         body: &DeleteSecret,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
-        let secret = self.managed_secret(context, Permission::Unregister, &body.name)?;
+        let secret = self
+            .secrets
+            .managed_secret(context, Permission::Unregister, &body.name)?;
         let (name, record) = (
             secret.name.clone(),
             secret_vault_record_name(&secret.name, secret.version),
@@ -240,7 +262,9 @@ impl State {
             true => Permission::Register,
             false => Permission::Unregister,
         };
-        let secret = self.managed_secret(context, permission, &body.name)?;
+        let secret = self
+            .secrets
+            .managed_secret(context, permission, &body.name)?;
         let id = EntryId::parse(&*body.entry_id);
         let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let mut secret = secret.clone();
@@ -357,7 +381,7 @@ impl State {
                 let entry = self.entry_with_secret(secret, &agent, &id, now);
                 let entry =
                     entry.ok_or_else(|| CommandRefusal::secret_not_for_entry(&name, &id))?;
-                self.check_witness_quorum_for_entry(now, &id)?;
+                self.witnesses.check_witness_quorum_for_entry(now, &id)?;
                 Some(entry)
             }
             _ => return Err(CommandRefusal::secret_not_for_caller()),
@@ -380,24 +404,6 @@ impl State {
         let entry = self.entries.get(id)?;
         let is_allowed = secret.entry_ids.contains(id) && self.is_authorized(agent, entry, now);
         is_allowed.then_some(entry)
-    }
-
-    /// Returns the secret if the actor has `permission` on it. A secret that the actor cannot see is reported as not
-    /// found.
-    fn managed_secret(
-        &self,
-        context: &ApplyContext<'_>,
-        permission: Permission,
-        name: &str,
-    ) -> Decision<&WorkloadSecret> {
-        let parsed = SecretName::parse(name);
-        let parsed = parsed.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
-        let seen = context.roles.scopes_for(Permission::Read);
-        let secret = self.secret(&parsed);
-        let secret = secret.filter(|secret| seen.contains_scope(&secret.scope));
-        let secret = secret.ok_or_else(|| CommandRefusal::no_secret(&parsed))?;
-        check_secret_right(&context.roles, permission, secret)?;
-        Ok(secret)
     }
 
     /// Checks that a record is a valid value for this version of the secret.

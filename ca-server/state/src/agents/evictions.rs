@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::state::v1 as wire;
+use mintmark_proto::mintmark::state::v1::Rebirth;
 use sha2::{Digest as _, Sha256};
 
 use crate::State;
@@ -92,6 +93,14 @@ impl Evictions {
             evictions.put(agent, Timestamp::from_unix_millis(one.at_ms));
         }
         Some(evictions)
+    }
+
+    /// Records the denials as evictions, so that they still apply when the next epoch replaces the list.
+    pub(crate) fn remember_denied(&mut self, rebirth: &Rebirth, now: Timestamp) {
+        let denied = rebirth.denied_agents.iter();
+        for agent in denied.filter_map(|agent| SpiffeId::parse(agent).ok()) {
+            self.insert(&agent, now);
+        }
     }
 }
 

@@ -14,14 +14,17 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::selector;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, CommandResult, CreateJoinToken, Refusal};
 use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Selector, Snapshot};
+use mintmark_records::join_token::JOIN_TOKEN_PATH_PREFIX;
 pub use mintmark_records::leaf::join_token_leaf_subject;
+use sha2::{Digest as _, Sha256};
 
 use crate::State;
 use crate::agents::{AGENT_ID_SELECTOR, JOIN_TOKEN_METHOD, join_token_hash};
+use crate::audit::WITHHELD_TOKEN;
 use crate::cluster::servers::role_reason;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::format::{FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
@@ -156,6 +159,27 @@ impl JoinTokens {
         let alias = token.alias_spiffe_id.clone();
         self.consume(&hash, spki_sha256, agent.as_str());
         (first_use && !alias.is_empty()).then(|| alias_entry(agent, &alias, &hash))
+    }
+
+    /// Redacts unused join tokens from a change. The rest of each value is preserved, so that a value cannot be hidden
+    /// from the policy by making it resemble an agent's path.
+    pub(crate) fn withhold_tokens(&self, change: &mut Change) {
+        let values = change.fields.iter_mut().flat_map(|field| {
+            let changed = field.before.iter_mut().chain(&mut field.after);
+            changed.chain(&mut field.unchanged)
+        });
+        for text in values.filter(|text| text.contains(JOIN_TOKEN_PATH_PREFIX)) {
+            let original = text.clone();
+            for rest in original.split(JOIN_TOKEN_PATH_PREFIX).skip(1) {
+                let is_end = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '-' | '_');
+                let token = rest.split(is_end).next().unwrap_or_default();
+                let stored = self.get(&Sha256::digest(token).into());
+                if stored.is_some_and(|one| one.consumed_by_spki_sha256.is_empty()) {
+                    let path = |end| format!("{JOIN_TOKEN_PATH_PREFIX}{end}");
+                    *text = text.replace(&path(token), &path(WITHHELD_TOKEN));
+                }
+            }
+        }
     }
 }
 

@@ -33,7 +33,7 @@ impl State {
     #[must_use]
     pub fn decide_unknown_agent(&self, svid: &AdoptAgent, now: Timestamp) -> UnknownAgentAction {
         let now = now.max(self.now);
-        let known = self.check_serial_is_unknown(&svid.serial);
+        let known = self.serials.check_serial_is_unknown(&svid.serial);
         let (checked, answer) = if self.issuance_hold().is_some() {
             (
                 self.check_issued_during_data_loss(svid, now),

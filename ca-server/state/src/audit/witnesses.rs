@@ -224,6 +224,28 @@ impl WitnessStatus {
             _ => CommandRefusal::unwitnessed_and_new(missing),
         })
     }
+
+    /// In `strict` mode, refuses a new identity while the quorum is missing.
+    pub(crate) fn check_witness_quorum_for_new_identity(&self, now: Timestamp) -> Decision<()> {
+        self.refuse_from(MissingQuorumEffect::RefuseNewIdentities, now)
+    }
+
+    /// In `strict` mode, refuses a renewal once the grace period has also passed.
+    pub(crate) fn check_witness_quorum_for_renewal(&self, now: Timestamp) -> Decision<()> {
+        self.refuse_from(MissingQuorumEffect::RefuseAll, now)
+    }
+
+    /// Applies the check for a new identity or for a renewal, depending on the entry.
+    pub(crate) fn check_witness_quorum_for_entry(
+        &self,
+        now: Timestamp,
+        id: &EntryId,
+    ) -> Decision<()> {
+        if self.new_entries.contains(id) {
+            return self.check_witness_quorum_for_new_identity(now);
+        }
+        self.check_witness_quorum_for_renewal(now)
+    }
 }
 
 /// Parses the policy in these settings, if there is one.
@@ -403,30 +425,6 @@ impl State {
             signed_at_ms: now.unix_millis(),
         };
         Ok((checkpoint, judgement))
-    }
-
-    /// In `strict` mode, refuses a new identity while the quorum is missing.
-    pub(crate) fn check_witness_quorum_for_new_identity(&self, now: Timestamp) -> Decision<()> {
-        self.witnesses
-            .refuse_from(MissingQuorumEffect::RefuseNewIdentities, now)
-    }
-
-    /// In `strict` mode, refuses a renewal once the grace period has also passed.
-    pub(crate) fn check_witness_quorum_for_renewal(&self, now: Timestamp) -> Decision<()> {
-        self.witnesses
-            .refuse_from(MissingQuorumEffect::RefuseAll, now)
-    }
-
-    /// Applies the check for a new identity or for a renewal, depending on the entry.
-    pub(crate) fn check_witness_quorum_for_entry(
-        &self,
-        now: Timestamp,
-        id: &EntryId,
-    ) -> Decision<()> {
-        if self.witnesses.new_entries.contains(id) {
-            return self.check_witness_quorum_for_new_identity(now);
-        }
-        self.check_witness_quorum_for_renewal(now)
     }
 }
 

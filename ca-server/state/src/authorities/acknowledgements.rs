@@ -99,7 +99,7 @@ impl State {
         body: &ActivateAuthority,
     ) -> Decision<CommandResult> {
         let mut authority = self.authorities.require_authority(&body.authority_id)?;
-        self.check_activable(&authority, body.ground(), context.now)?;
+        check_activable(&authority, body.ground(), context.now)?;
         let missing = missing_acknowledgements(self, &body.authority_id, context.now);
         self.check_ground(context, &authority, body.ground(), &missing)?;
 
@@ -131,28 +131,6 @@ impl State {
             missing,
             ..CommandResult::default()
         })
-    }
-
-    fn check_activable(
-        &self,
-        authority: &Authority,
-        ground: Ground,
-        now: Timestamp,
-    ) -> Decision<()> {
-        // A cold start does not wait for acknowledgements, so the authority is published in the same step.
-        let from_prepared =
-            authority.state() == AuthorityState::Prepared && ground == Ground::ColdStart;
-        if authority.state() != AuthorityState::Published && !from_prepared {
-            return Err(CommandRefusal::wrong_state(
-                &authority.id,
-                authority_state_name(authority),
-                "activated",
-            ));
-        }
-        if authority.tainted || authority.not_after_ms <= now.unix_millis() {
-            return Err(CommandRefusal::tainted_or_expired(&authority.id));
-        }
-        Ok(())
     }
 
     fn check_ground(
@@ -232,4 +210,21 @@ fn ground_text(ground: Ground, missing: usize) -> String {
     } else {
         format!("{word}, {missing} missing")
     }
+}
+
+fn check_activable(authority: &Authority, ground: Ground, now: Timestamp) -> Decision<()> {
+    // A cold start does not wait for acknowledgements, so the authority is published in the same step.
+    let from_prepared =
+        authority.state() == AuthorityState::Prepared && ground == Ground::ColdStart;
+    if authority.state() != AuthorityState::Published && !from_prepared {
+        return Err(CommandRefusal::wrong_state(
+            &authority.id,
+            authority_state_name(authority),
+            "activated",
+        ));
+    }
+    if authority.tainted || authority.not_after_ms <= now.unix_millis() {
+        return Err(CommandRefusal::tainted_or_expired(&authority.id));
+    }
+    Ok(())
 }

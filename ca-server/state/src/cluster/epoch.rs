@@ -22,7 +22,7 @@ use mintmark_proto::mintmark::state::v1::{FormerServer, Hold, Rebirth, Server, S
 
 use crate::State;
 use crate::agents::RESUME_OFFLINE_MAX;
-use crate::cluster::servers::{check_server, first_id_of_epoch};
+use crate::cluster::servers::{Servers, check_server};
 use crate::cluster::settings::{EPOCH_MAX, check_log_key};
 use crate::core::apply_context::{
     ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject, parse_sha256,
@@ -30,7 +30,7 @@ use crate::core::apply_context::{
 use crate::core::event::Event;
 use crate::core::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
-use crate::issuance::SERIAL_LENGTH;
+use crate::issuance::{SERIAL_LENGTH, UnexpiredSerials};
 
 /// Maximum number of denied agents that an epoch records.
 pub const EPOCH_DENIED_AGENTS_MAX: usize = 10_000;
@@ -76,6 +76,58 @@ impl EpochHistory {
             "agents remember a later state than this one; an operator has to confirm the restore";
         Err(CommandRefusal::new(Refusal::Held, detail))
     }
+
+    pub(crate) fn hold(&self) -> Option<&Hold> {
+        self.hold.as_ref()
+    }
+
+    pub(crate) fn start(&self) -> Option<&Rebirth> {
+        self.rebirth.as_ref()
+    }
+}
+
+impl Servers {
+    fn check_only_server(
+        &self,
+        context: &ApplyContext<'_>,
+        body: &BeginEpoch,
+    ) -> Decision<Option<Server>> {
+        let Some(server) = &body.only_server else {
+            return match body.wrapped_data_keys.is_empty() {
+                true => Ok(None),
+                false => Err(CommandRefusal::invalid("a data key is wrapped for nobody")),
+            };
+        };
+        check_server(server)?;
+        let expected = self.first_server_id(body.epoch);
+        if server.node_id != expected {
+            let detail = format!("the server's id is {}, not {expected}", server.node_id);
+            return Err(CommandRefusal::invalid(detail));
+        }
+        for key in &body.wrapped_data_keys {
+            crate::cluster::vault::check_wrapped_key(key)?;
+            if key.node_id != server.node_id {
+                return Err(CommandRefusal::invalid(
+                    "a data key is wrapped for an unknown server",
+                ));
+            }
+        }
+        Ok(Some(Server {
+            admitted_at_ms: context.now.unix_millis(),
+            ..server.clone()
+        }))
+    }
+}
+
+impl UnexpiredSerials {
+    /// Rejects a serial number that belongs to a known SVID. Another server may have issued the SVID before the
+    /// proposer learned of it.
+    pub(crate) fn check_serial_is_unknown(&self, serial_bytes: &[u8]) -> Decision<()> {
+        match self.contains(&serial(serial_bytes)?) {
+            true => Err(CommandRefusal::svid_known()),
+            false => Ok(()),
+        }
+    }
 }
 
 impl State {
@@ -86,7 +138,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_EPOCHS)?;
         let agent = self.parse_agent_id(&body.agent_id)?;
-        self.check_serial_is_unknown(&body.serial)?;
+        self.serials.check_serial_is_unknown(&body.serial)?;
         if self.format_version() >= FORMAT_RELEASE_0_3 {
             self.check_proof_of_data_loss(body, context.now)?;
         }
@@ -106,15 +158,6 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Rejects a serial number that belongs to a known SVID. Another server may have issued the SVID before the
-    /// proposer learned of it.
-    pub(crate) fn check_serial_is_unknown(&self, serial_bytes: &[u8]) -> Decision<()> {
-        match self.serials.contains(&serial(serial_bytes)?) {
-            true => Err(CommandRefusal::svid_known()),
-            false => Ok(()),
-        }
-    }
-
     fn begin_epoch(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -131,7 +174,7 @@ impl State {
             ));
         }
         self.check_vault_record(&record)?;
-        let only_server = self.check_only_server(context, body)?;
+        let only_server = self.servers.check_only_server(context, body)?;
         let bans = self.check_lost_bans(&body.bans)?;
         let Some(cluster) = &mut self.cluster else {
             return Err(not_initialized_refusal());
@@ -153,7 +196,9 @@ impl State {
         }
         self.revoke_lost(&body.revoked_authorities);
         self.mistrust_keys(context.now);
-        self.remember_denied(&rebirth, context.now);
+        if let Some(evictions) = &mut self.evictions {
+            evictions.remember_denied(&rebirth, context.now);
+        }
         self.epochs.hold = None;
         self.epochs.rebirth = Some(rebirth);
         self.renumber_bundle(context);
@@ -294,37 +339,6 @@ impl State {
         former
     }
 
-    fn check_only_server(
-        &self,
-        context: &ApplyContext<'_>,
-        body: &BeginEpoch,
-    ) -> Decision<Option<Server>> {
-        let Some(server) = &body.only_server else {
-            return match body.wrapped_data_keys.is_empty() {
-                true => Ok(None),
-                false => Err(CommandRefusal::invalid("a data key is wrapped for nobody")),
-            };
-        };
-        check_server(server)?;
-        let expected = self.first_server_id(body.epoch);
-        if server.node_id != expected {
-            let detail = format!("the server's id is {}, not {expected}", server.node_id);
-            return Err(CommandRefusal::invalid(detail));
-        }
-        for key in &body.wrapped_data_keys {
-            crate::cluster::vault::check_wrapped_key(key)?;
-            if key.node_id != server.node_id {
-                return Err(CommandRefusal::invalid(
-                    "a data key is wrapped for an unknown server",
-                ));
-            }
-        }
-        Ok(Some(Server {
-            admitted_at_ms: context.now.unix_millis(),
-            ..server.clone()
-        }))
-    }
-
     /// Makes this server the only member of the cluster.
     fn keep_only(&mut self, server: Server, body: &BeginEpoch) {
         let gone: Vec<u64> = self.servers().map(|one| one.node_id).collect();
@@ -334,17 +348,6 @@ impl State {
         self.servers.keep_only(server);
         for key in &body.wrapped_data_keys {
             self.vault.put_wrapped_key(key.clone());
-        }
-    }
-
-    /// Records the denials as evictions, so that they still apply when the next epoch replaces the list.
-    fn remember_denied(&mut self, rebirth: &Rebirth, now: Timestamp) {
-        let Some(evictions) = &mut self.evictions else {
-            return;
-        };
-        let denied = rebirth.denied_agents.iter();
-        for agent in denied.filter_map(|agent| SpiffeId::parse(agent).ok()) {
-            evictions.insert(&agent, now);
         }
     }
 
@@ -463,13 +466,13 @@ impl State {
     /// Returns the start time and cause of the issuance hold, if any.
     #[must_use]
     pub fn issuance_hold(&self) -> Option<&Hold> {
-        self.epochs.hold.as_ref()
+        self.epochs.hold()
     }
 
     /// Returns how this epoch started, or `None` if it is the cluster's initial epoch.
     #[must_use]
     pub fn epoch_start(&self) -> Option<&Rebirth> {
-        self.epochs.rebirth.as_ref()
+        self.epochs.start()
     }
 
     /// Returns the time of the last completed backup.
@@ -482,7 +485,7 @@ impl State {
     /// Returns the node ID for the first server of an epoch.
     #[must_use]
     pub fn first_server_id(&self, epoch: u64) -> u64 {
-        self.next_server_id().max(first_id_of_epoch(epoch))
+        self.servers.first_server_id(epoch)
     }
 }
 

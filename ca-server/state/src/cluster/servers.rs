@@ -113,6 +113,35 @@ impl Servers {
             server.kek_migration = Some(migration);
         }
     }
+
+    /// Returns the existing record of the server. A repeated admission is matched by key and
+    /// incarnation, so one server cannot take over another's record.
+    fn known_server(&self, asked: &Server) -> Decision<Option<&Server>> {
+        let same = |known: &Server| {
+            known.peer_spki_sha256 == asked.peer_spki_sha256
+                && known.incarnation == asked.incarnation
+        };
+        if asked.node_id != 0 {
+            return match self.by_id.get(&asked.node_id) {
+                Some(known) if same(known) => Ok(Some(known)),
+                Some(_) => Err(CommandRefusal::other_key_or_store()),
+                None => Err(CommandRefusal::no_server(asked.node_id)),
+            };
+        }
+        let mut servers = self.by_id.values();
+        match servers.find(|known| {
+            known.peer_spki_sha256 == asked.peer_spki_sha256
+                || known.incarnation == asked.incarnation
+        }) {
+            Some(known) if same(known) => Ok(Some(known)),
+            Some(known) => Err(CommandRefusal::server_exists(known.node_id)),
+            None => Ok(None),
+        }
+    }
+
+    pub(super) fn first_server_id(&self, epoch: u64) -> u64 {
+        self.next_id.max(first_id_of_epoch(epoch))
+    }
 }
 
 /// The lowest id of an epoch.
@@ -140,7 +169,7 @@ impl State {
             }
         }
         let token = self.check_server_token(actor, body, server, now)?;
-        let known = self.known_server(server)?;
+        let known = self.servers.known_server(server)?;
         if known.is_none() && self.trust_domain_key_change().is_some() {
             return Err(CommandRefusal::no_server_joins_now());
         }
@@ -250,31 +279,6 @@ impl State {
             return Err(CommandRefusal::token_for_agent());
         }
         Ok(Some(hash))
-    }
-
-    /// Returns the existing record of the server. A repeated admission is matched by key and
-    /// incarnation, so one server cannot take over another's record.
-    fn known_server(&self, asked: &Server) -> Decision<Option<&Server>> {
-        let same = |known: &Server| {
-            known.peer_spki_sha256 == asked.peer_spki_sha256
-                && known.incarnation == asked.incarnation
-        };
-        if asked.node_id != 0 {
-            return match self.server(asked.node_id) {
-                Some(known) if same(known) => Ok(Some(known)),
-                Some(_) => Err(CommandRefusal::other_key_or_store()),
-                None => Err(CommandRefusal::no_server(asked.node_id)),
-            };
-        }
-        let mut servers = self.servers();
-        match servers.find(|known| {
-            known.peer_spki_sha256 == asked.peer_spki_sha256
-                || known.incarnation == asked.incarnation
-        }) {
-            Some(known) if same(known) => Ok(Some(known)),
-            Some(known) => Err(CommandRefusal::server_exists(known.node_id)),
-            None => Ok(None),
-        }
     }
 
     fn remove_server(

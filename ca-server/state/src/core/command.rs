@@ -387,7 +387,7 @@ impl State {
     fn is_sender(&self, context: &ApplyContext<'_>, sender: Sender<'_>) -> bool {
         let actor = context.actor;
         let is = |kind| actor.kind() == kind;
-        let is_admin = || is(Kind::Admin) && self.is_admin(context.now, &actor.spiffe_id);
+        let is_admin = || is(Kind::Admin) && self.entries.is_admin(context.now, &actor.spiffe_id);
         match sender {
             Sender::Server => is(Kind::Server) && self.server(actor.node_id).is_some(),
             Sender::FoundingServer => is(Kind::Server),
@@ -403,15 +403,5 @@ impl State {
             }
             Sender::Unauthenticated => is(Kind::Nobody),
         }
-    }
-
-    /// Returns true if an unexpired admin entry exists for this identity.
-    pub(crate) fn is_admin(&self, now: Timestamp, id: &str) -> bool {
-        let Ok(id) = SpiffeId::parse(id) else {
-            return false;
-        };
-        self.entries
-            .with_spiffe_id(&id)
-            .any(|entry| entry.admin && entry.is_live(now))
     }
 }

@@ -8,10 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::raft::v1::{CommandResult, Refusal};
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{Actor, Command, CommandResult, Refusal};
 use mintmark_proto::mintmark::state::v1::{IdempotencyRecord, Snapshot};
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
+use crate::core::apply_context::ApplyContext;
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::core::snapshot::SnapshotError;
 
@@ -40,9 +43,15 @@ struct RememberedResult {
     expires_at_ms: i64,
 }
 
+/// The outcome of looking up a command's idempotency key.
+pub(crate) enum IdempotencyLookup {
+    Result(Box<CommandResult>),
+    Key(Option<(IdempotencyKey, [u8; 32])>),
+}
+
 impl RememberedResults {
     /// Returns the result of the first command with this key, if there is one.
-    pub(crate) fn find(
+    fn find(
         &self,
         key: &IdempotencyKey,
         request_sha256: &[u8; 32],
@@ -150,5 +159,38 @@ impl RememberedResults {
             }
         }
         Ok(decoded)
+    }
+
+    /// Returns the result of an earlier command with the same idempotency key, or the key under which to store this
+    /// command's result.
+    pub(crate) fn remembered(
+        &self,
+        context: &ApplyContext<'_>,
+        command: &Command,
+        body: &Body,
+    ) -> Decision<IdempotencyLookup> {
+        if command.idempotency_key.is_empty() || matches!(body, Body::IssueBatch(_)) {
+            return Ok(IdempotencyLookup::Key(None));
+        }
+        let Ok(key) = IdempotencyKey::try_from(&*command.idempotency_key) else {
+            return Err(CommandRefusal::invalid(
+                "the idempotency key must have 16 bytes",
+            ));
+        };
+        let mut hasher = Sha256::new();
+        hasher.update(context.request_sha256);
+        // Exclude the policy fields, so that a retried command still matches if the policy was re-evaluated in the
+        // meantime.
+        let actor = Actor {
+            policy_revision: 0,
+            policy_approvals: 0,
+            ..context.actor.clone()
+        };
+        hasher.update(actor.encode_to_vec());
+        let request = hasher.finalize().into();
+        Ok(match self.find(&key, &request, context.now)? {
+            Some(result) => IdempotencyLookup::Result(Box::new(result)),
+            None => IdempotencyLookup::Key(Some((key, request))),
+        })
     }
 }

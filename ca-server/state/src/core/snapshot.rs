@@ -6,7 +6,7 @@
 use std::mem::take;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::state::v1::{Entry, LiveSerial, Snapshot};
+use mintmark_proto::mintmark::state::v1::{Entry, Snapshot};
 use prost::Message as _;
 
 use crate::State;
@@ -61,6 +61,31 @@ pub enum SnapshotError {
     InvalidRecord(&'static str),
 }
 
+impl RegistrationEntries {
+    /// Encodes the snapshot with all entries. They are encoded one at a time, because converting all of them to
+    /// messages would take more memory than the whole state.
+    fn encode_with_entries(&self, mut rest: Snapshot) -> Vec<u8> {
+        // Fields are encoded in field number order, and default values are omitted.
+        let before = Snapshot {
+            version: take(&mut rest.version),
+            trust_domain: take(&mut rest.trust_domain),
+            cluster_id: take(&mut rest.cluster_id),
+            epoch: take(&mut rest.epoch),
+            applied_index: take(&mut rest.applied_index),
+            command_time_ms: take(&mut rest.command_time_ms),
+            settings: take(&mut rest.settings),
+            ..Snapshot::default()
+        };
+        let mut bytes = before.encode_to_vec();
+        for entry in self.iter() {
+            bytes.push(ENTRIES_KEY);
+            bytes.extend(Entry::from(entry).encode_length_delimited_to_vec());
+        }
+        bytes.extend(rest.encode_to_vec());
+        bytes
+    }
+}
+
 impl State {
     /// Encodes the whole state as a snapshot.
     #[must_use]
@@ -73,7 +98,7 @@ impl State {
             join_tokens: self.tokens.iter().cloned().collect(),
             servers: self.servers().cloned().collect(),
             idempotency: self.idempotency.records().collect(),
-            live_serials: self.live_serials(),
+            live_serials: self.serials.live_serials(),
             next_node_id: self.next_server_id(),
             server_left_at_ms: self.servers.last_departure_ms(),
             operators: self.operators().map(Into::into).collect(),
@@ -109,30 +134,7 @@ impl State {
         self.vault.encode_into(&mut snapshot);
         self.pollers.encode_into(&mut snapshot);
         self.replacement.encode_into(&mut snapshot);
-        self.encode_with_entries(snapshot)
-    }
-
-    /// Encodes the snapshot with all entries. They are encoded one at a time, because converting all of them to
-    /// messages would take more memory than the whole state.
-    fn encode_with_entries(&self, mut rest: Snapshot) -> Vec<u8> {
-        // Fields are encoded in field number order, and default values are omitted.
-        let before = Snapshot {
-            version: take(&mut rest.version),
-            trust_domain: take(&mut rest.trust_domain),
-            cluster_id: take(&mut rest.cluster_id),
-            epoch: take(&mut rest.epoch),
-            applied_index: take(&mut rest.applied_index),
-            command_time_ms: take(&mut rest.command_time_ms),
-            settings: take(&mut rest.settings),
-            ..Snapshot::default()
-        };
-        let mut bytes = before.encode_to_vec();
-        for entry in self.entries.iter() {
-            bytes.push(ENTRIES_KEY);
-            bytes.extend(Entry::from(entry).encode_length_delimited_to_vec());
-        }
-        bytes.extend(rest.encode_to_vec());
-        bytes
+        self.entries.encode_with_entries(snapshot)
     }
 
     /// Decodes the output of [`State::encode`].
@@ -191,15 +193,5 @@ impl State {
         state.cluster = ClusterRecord::decode(&snapshot, &state.authorities)?;
         state.restart_history(state.position());
         Ok(state)
-    }
-
-    fn live_serials(&self) -> Vec<LiveSerial> {
-        let serials = self.serials.iter();
-        serials
-            .map(|(serial, not_after_ms)| LiveSerial {
-                serial: serial.to_vec(),
-                not_after_ms,
-            })
-            .collect()
     }
 }

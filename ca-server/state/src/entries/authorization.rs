@@ -37,6 +37,7 @@ impl State {
             return Vec::new();
         };
         let mut parents: BTreeSet<SpiffeId> = self
+            .entries
             .aliases_of(&node.selectors)
             .filter(|alias| alias.is_live(now))
             .map(|alias| alias.spiffe_id.clone())
@@ -93,23 +94,9 @@ impl State {
         live_at: Option<Timestamp>,
     ) -> bool {
         let node = self.nodes.get_active(agent);
-        node.is_some_and(|node| self.is_entry_under_node(agent, &node.selectors, entry, live_at))
-    }
-
-    /// Returns true if the entry is a descendant of this agent's node, regardless of whether the agent is running.
-    pub(crate) fn is_entry_under_node(
-        &self,
-        agent: &SpiffeId,
-        node_selectors: &Selectors,
-        entry: &RegistrationEntry,
-        live_at: Option<Timestamp>,
-    ) -> bool {
-        let covers = |alias: &RegistrationEntry| {
-            let leads = live_at.is_none_or(|live_at| alias.is_live(live_at));
-            leads && alias.parent_id.is_server() && alias.matches(node_selectors)
-        };
-        self.entries.walk_up(&entry.parent_id, live_at, |parent| {
-            parent == agent || self.entries.with_spiffe_id(parent).any(covers)
+        node.is_some_and(|node| {
+            self.entries
+                .is_entry_under_node(agent, &node.selectors, entry, live_at)
         })
     }
 
@@ -144,7 +131,7 @@ impl State {
     /// own ID as their parent.
     pub fn ids_directly_under(&self, agent: &SpiffeId) -> impl Iterator<Item = &SpiffeId> {
         let node = self.nodes.get(agent).into_iter();
-        let aliases = node.flat_map(|node| self.aliases_of(&node.selectors));
+        let aliases = node.flat_map(|node| self.entries.aliases_of(&node.selectors));
         let entries = aliases.chain(self.entries.with_parent(agent));
         entries.map(|entry| &entry.spiffe_id)
     }
@@ -152,20 +139,9 @@ impl State {
     /// Returns the IDs by which entries refer to an agent's node. These do not change when the agent re-attests.
     pub fn node_ids(&self, agent: &SpiffeId) -> impl Iterator<Item = &SpiffeId> {
         let node = self.nodes.get(agent).into_iter();
-        let aliases = node.flat_map(|node| self.aliases_of(&node.selectors));
+        let aliases = node.flat_map(|node| self.entries.aliases_of(&node.selectors));
         let aliases = aliases.map(|alias| &alias.spiffe_id);
         aliases.chain(self.node_names_of_agent(agent))
-    }
-
-    /// Node aliases that cover a node with these selectors.
-    fn aliases_of<'a>(
-        &'a self,
-        selectors: &'a Selectors,
-    ) -> impl Iterator<Item = &'a RegistrationEntry> {
-        selectors
-            .iter()
-            .flat_map(|first| self.entries.aliases_by_first_selector(first))
-            .filter(|alias| alias.matches(selectors))
     }
 }
 
@@ -198,5 +174,33 @@ impl RegistrationEntries {
             level = next;
         }
         false
+    }
+
+    /// Returns true if the entry is a descendant of this agent's node, regardless of whether the agent is running.
+    pub(crate) fn is_entry_under_node(
+        &self,
+        agent: &SpiffeId,
+        node_selectors: &Selectors,
+        entry: &RegistrationEntry,
+        live_at: Option<Timestamp>,
+    ) -> bool {
+        let covers = |alias: &RegistrationEntry| {
+            let leads = live_at.is_none_or(|live_at| alias.is_live(live_at));
+            leads && alias.parent_id.is_server() && alias.matches(node_selectors)
+        };
+        self.walk_up(&entry.parent_id, live_at, |parent| {
+            parent == agent || self.with_spiffe_id(parent).any(covers)
+        })
+    }
+
+    /// Node aliases that cover a node with these selectors.
+    fn aliases_of<'a>(
+        &'a self,
+        selectors: &'a Selectors,
+    ) -> impl Iterator<Item = &'a RegistrationEntry> {
+        selectors
+            .iter()
+            .flat_map(|first| self.aliases_by_first_selector(first))
+            .filter(|alias| alias.matches(selectors))
     }
 }

@@ -34,6 +34,8 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::entries::RegistrationEntries;
+use crate::governance::operators::Operators;
 use crate::governance::rights::TRIAL_ENTRY_TTL_MAX;
 
 /// Maximum number of delegations per user.
@@ -161,6 +163,37 @@ impl Delegations {
     }
 }
 
+impl RegistrationEntries {
+    /// Returns the workload's eligible entries. Temporary entries are only included if there are no others, because any
+    /// developer in the scope could have created one in advance.
+    fn default_entries(
+        &self,
+        program: &SpiffeId,
+        now: Timestamp,
+        is_eligible: impl Fn(&RegistrationEntry) -> bool,
+    ) -> BTreeSet<EntryId> {
+        let trial_end = now.saturating_add(TRIAL_ENTRY_TTL_MAX);
+        let is_temporary =
+            |entry: &RegistrationEntry| entry.expires_at.is_some_and(|end| end <= trial_end);
+        let entries = || self.with_spiffe_id(program);
+        let has_lasting = entries().any(|entry| !is_temporary(entry));
+        let chosen = entries().filter(|entry| !(has_lasting && is_temporary(entry)));
+        let chosen = chosen.filter(|entry| is_eligible(entry));
+        chosen.map(|entry| entry.id.clone()).collect()
+    }
+}
+
+impl Operators {
+    /// Returns the user who sent the command.
+    fn acting_person(&self, context: &ApplyContext<'_>) -> Decision<&Operator> {
+        let actor = Some(context.actor).filter(|actor| actor.kind() == Kind::Operator);
+        let id = actor.and_then(|actor| SpiffeId::parse(&actor.spiffe_id).ok()?.operator());
+        let operator = id.and_then(|id| self.get(&id));
+        let person = operator.filter(|operator| operator.person_selector().is_some());
+        person.ok_or_else(CommandRefusal::only_people_approve)
+    }
+}
+
 impl State {
     fn create_delegation(
         &mut self,
@@ -168,7 +201,7 @@ impl State {
         body: &CreateDelegation,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
-        let person = self.acting_person(context)?;
+        let person = self.operators.acting_person(context)?;
         let id = person.id;
         let delegation = self.acceptable_delegation(context, person, body)?;
         let is_same = |one: &Delegation| one.is_for(&body.program, &body.audience);
@@ -248,7 +281,9 @@ impl State {
                 .ok_or_else(|| CommandRefusal::not_entry_of_program(id, program))
         };
         let ids = match named {
-            [] => self.default_entries(program, context.now, is_eligible),
+            [] => self
+                .entries
+                .default_entries(program, context.now, is_eligible),
             named => named.iter().map(find).collect::<Decision<_>>()?,
         };
         match ids.len() {
@@ -261,30 +296,14 @@ impl State {
         }
     }
 
-    /// Returns the workload's eligible entries. Temporary entries are only included if there are no others, because any
-    /// developer in the scope could have created one in advance.
-    fn default_entries(
-        &self,
-        program: &SpiffeId,
-        now: Timestamp,
-        is_eligible: impl Fn(&RegistrationEntry) -> bool,
-    ) -> BTreeSet<EntryId> {
-        let trial_end = now.saturating_add(TRIAL_ENTRY_TTL_MAX);
-        let is_temporary =
-            |entry: &RegistrationEntry| entry.expires_at.is_some_and(|end| end <= trial_end);
-        let entries = || self.entries.with_spiffe_id(program);
-        let has_lasting = entries().any(|entry| !is_temporary(entry));
-        let chosen = entries().filter(|entry| !(has_lasting && is_temporary(entry)));
-        let chosen = chosen.filter(|entry| is_eligible(entry));
-        chosen.map(|entry| entry.id.clone()).collect()
-    }
-
     /// Binds delegations from earlier formats to entries as if they had just been created, and removes any that have no
     /// entry or role.
     pub(crate) fn bind_delegations_to_entries(&mut self, now: Timestamp) {
         for id in self.delegations.people() {
             for mut one in self.delegations.take(&id) {
-                one.entry_ids = self.default_entries(&one.program, now, |entry| entry.is_live(now));
+                one.entry_ids = self
+                    .entries
+                    .default_entries(&one.program, now, |entry| entry.is_live(now));
                 if (1..=ENTRIES_PER_DELEGATION_MAX).contains(&one.entry_ids.len()) {
                     self.delegations.push(id, one);
                 }
@@ -323,7 +342,7 @@ impl State {
         body: &EndDelegation,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
-        let id = self.acting_person(context)?.id;
+        let id = self.operators.acting_person(context)?.id;
         let is_meant = |one: &Delegation| match body.audience.as_str() {
             "" => one.program.as_str() == body.program,
             audience => one.is_for(&body.program, audience),
@@ -343,15 +362,6 @@ impl State {
         };
         self.append_leaf(context, leaf);
         Ok(CommandResult::default())
-    }
-
-    /// Returns the user who sent the command.
-    fn acting_person(&self, context: &ApplyContext<'_>) -> Decision<&Operator> {
-        let actor = Some(context.actor).filter(|actor| actor.kind() == Kind::Operator);
-        let id = actor.and_then(|actor| SpiffeId::parse(&actor.spiffe_id).ok()?.operator());
-        let operator = id.and_then(|id| self.operator(&id));
-        let person = operator.filter(|operator| operator.person_selector().is_some());
-        person.ok_or_else(CommandRefusal::only_people_approve)
     }
 
     /// Rejects a delegated token unless the user has a live delegation for it and still has a role that covers the

@@ -25,6 +25,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::Provider;
 
 use crate::State;
+use crate::cluster::epoch::EpochHistory;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::format::{FORMAT_CI_CLAIMS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -130,6 +131,30 @@ impl TokenExchanges {
 
 pub(crate) fn token_issuer_leaf_subject(name: &str) -> String {
     format!("issuer/{name}")
+}
+
+impl EpochHistory {
+    /// Validates a token's timestamps, and returns the time until which the token must be remembered.
+    fn check_token_dates(&self, body: &ExchangeToken, now: Timestamp) -> Decision<Timestamp> {
+        let issued = Timestamp::from_unix_millis(body.issued_at_ms);
+        let expires = Timestamp::from_unix_millis(body.expires_at_ms);
+        // Allow for the servers' expiry leeway and for clock skew between them.
+        let until = expires.saturating_add(ID_TOKEN_LEEWAY.saturating_mul(2));
+        if until <= now {
+            return Err(CommandRefusal::invalid("the token has expired"));
+        }
+        if expires.since(issued) > TOKEN_LIFETIME_MAX || expires.since(now) > TOKEN_LIFETIME_MAX {
+            return Err(CommandRefusal::invalid(
+                "the token's lifetime must not exceed one day",
+            ));
+        }
+        let began = self.start().map(|one| one.began_at_ms);
+        let began = began.map(Timestamp::from_unix_millis);
+        if began.is_some_and(|began| issued <= began.saturating_add(ID_TOKEN_LEEWAY)) {
+            return Err(CommandRefusal::token_before_restore());
+        }
+        Ok(until)
+    }
 }
 
 impl State {
@@ -256,12 +281,15 @@ impl State {
                 false => Err(CommandRefusal::token_spent()),
             };
         }
-        let until = self.check_token_dates(body, now)?;
+        let until = self.epochs.check_token_dates(body, now)?;
         if self.token_exchanges.spent.len() >= SPENT_TOKENS_MAX {
             return Err(CommandRefusal::spent_tokens_full(SPENT_TOKENS_MAX));
         }
-        let entry = self.entry_at_revision(&body.entry_id, body.entry_revision, now)?;
-        self.check_witness_quorum_for_entry(now, &entry.id)?;
+        let entry = self
+            .entries
+            .entry_at_revision(&body.entry_id, body.entry_revision, now)?;
+        self.witnesses
+            .check_witness_quorum_for_entry(now, &entry.id)?;
         let shown = parse_shown(&body.selectors)?;
         let is_below = entry.parent_id.token_issuer() == Some(&*issuer.name);
         if !is_below
@@ -280,44 +308,6 @@ impl State {
         }))
     }
 
-    /// Validates a token's timestamps, and returns the time until which the token must be remembered.
-    fn check_token_dates(&self, body: &ExchangeToken, now: Timestamp) -> Decision<Timestamp> {
-        let issued = Timestamp::from_unix_millis(body.issued_at_ms);
-        let expires = Timestamp::from_unix_millis(body.expires_at_ms);
-        // Allow for the servers' expiry leeway and for clock skew between them.
-        let until = expires.saturating_add(ID_TOKEN_LEEWAY.saturating_mul(2));
-        if until <= now {
-            return Err(CommandRefusal::invalid("the token has expired"));
-        }
-        if expires.since(issued) > TOKEN_LIFETIME_MAX || expires.since(now) > TOKEN_LIFETIME_MAX {
-            return Err(CommandRefusal::invalid(
-                "the token's lifetime must not exceed one day",
-            ));
-        }
-        let began = self.epoch_start().map(|one| one.began_at_ms);
-        let began = began.map(Timestamp::from_unix_millis);
-        if began.is_some_and(|began| issued <= began.saturating_add(ID_TOKEN_LEEWAY)) {
-            return Err(CommandRefusal::token_before_restore());
-        }
-        Ok(until)
-    }
-
-    /// Returns an entry if it is live and still at this revision.
-    pub(crate) fn entry_at_revision(
-        &self,
-        id: &str,
-        revision: u64,
-        now: Timestamp,
-    ) -> Decision<&RegistrationEntry> {
-        let id = EntryId::parse(id).map_err(|error| CommandRefusal::invalid(error.to_string()))?;
-        let entry = self.entries.get(&id).filter(|entry| entry.is_live(now));
-        let entry = entry.ok_or_else(|| CommandRefusal::no_entry(&id))?;
-        match entry.revision == revision {
-            true => Ok(entry),
-            false => Err(CommandRefusal::entry_changed(&id, entry.revision, revision)),
-        }
-    }
-
     /// Validates an intent for a recently exchanged token whose entry is unchanged. Returns the SPIFFE ID and maximum
     /// TTL.
     pub(crate) fn check_exchanged_svid(
@@ -330,14 +320,17 @@ impl State {
         let token = self.token_exchanges.spent.get(&sha256);
         let token = token.filter(|token| now < token.at.saturating_add(EXCHANGE_WINDOW));
         let token = token.ok_or_else(CommandRefusal::token_spent)?;
-        let entry = self.entry_at_revision(token.entry_id.as_str(), token.entry_revision, now)?;
+        let entry =
+            self.entries
+                .entry_at_revision(token.entry_id.as_str(), token.entry_revision, now)?;
         self.token_exchanges
             .require_token_issuer(entry.parent_id.token_issuer().unwrap_or_default())?;
         if intent.kind() == Kind::X509 && intent.spki_sha256 != token.key_sha256 {
             let detail = "the token was exchanged for a different key";
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
-        self.check_witness_quorum_for_entry(now, &entry.id)?;
+        self.witnesses
+            .check_witness_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
         let ttl = match intent.kind() {
             Kind::X509 => policy.x509_svid_ttl_for(entry.x509_svid_ttl),

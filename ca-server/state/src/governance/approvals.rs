@@ -195,6 +195,10 @@ impl Approvals {
     pub(crate) fn request(&self, id: &RequestId) -> Option<&ActionRequest> {
         self.requests.get(id)
     }
+
+    pub(super) fn rule(&self) -> Option<&ApprovalRule> {
+        self.rule.as_ref()
+    }
 }
 
 fn encode_holders((id, since): (&GrantId, &Timestamp)) -> pb::NewHolders {
@@ -382,7 +386,7 @@ impl State {
     /// Returns the approval rule, or `None` if critical actions need no approval.
     #[must_use]
     pub fn approval_rule(&self) -> Option<&ApprovalRule> {
-        self.approvals.rule.as_ref()
+        self.approvals.rule()
     }
 
     /// Returns the request with this ID.
@@ -417,7 +421,7 @@ impl State {
             let roles = self.roles_by_id(&id, now);
             is_person(operator)
                 && !roles.scopes_for(Permission::Approve).is_nowhere()
-                && self.meets_authenticator_requirement(&id)
+                && self.approvals.meets_authenticator_requirement(&id)
         };
         self.operators().filter(can_approve).count()
     }

@@ -276,7 +276,7 @@ impl State {
         self.approvals.forget_grant(id);
         if let Some(old) = self.grants.remove(id) {
             context.emit(Event::PrivilegesChanged);
-            let before = self.grant_fields(&wire::Grant::from(&old));
+            let before = self.operators.grant_fields(&wire::Grant::from(&old));
             let leaf = Leaf {
                 reason: reason.to_owned(),
                 change: Some(diff("grant.end", "", Some(before), None)),

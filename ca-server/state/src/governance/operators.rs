@@ -85,6 +85,10 @@ impl Operators {
                         .saturating_add(INACTIVE_OPERATOR_RETENTION)
         });
     }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &Operator> {
+        self.0.values()
+    }
 }
 
 impl State {
@@ -140,7 +144,7 @@ impl State {
         {
             return Err(CommandRefusal::invalid("the session is not one of now"));
         }
-        self.check_session_renewal(&operator)?;
+        self.operators.check_session_renewal(&operator)?;
         self.api_keys.check_api_key_use(&operator, now)?;
         let id = SpiffeId::operator_id(self.require_trust_domain()?, &operator.id);
         // An entry may predate the reservation of that path.
@@ -219,6 +223,6 @@ impl State {
 
     /// Iterates over all operators, ordered by ID.
     pub fn operators(&self) -> impl ExactSizeIterator<Item = &Operator> {
-        self.operators.0.values()
+        self.operators.iter()
     }
 }

@@ -180,7 +180,8 @@ impl State {
         context: &ApplyContext<'_>,
         entry: &RegistrationEntry,
     ) -> Decision<()> {
-        self.check_confined_deletion(context.actor, &entry.id)?;
+        self.kubernetes
+            .check_confined_deletion(context.actor, &entry.id)?;
         if context
             .roles
             .scopes_for(Permission::RevokeAccess)

@@ -24,7 +24,7 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
-use crate::governance::operators::operator_leaf_subject;
+use crate::governance::operators::{Operators, operator_leaf_subject};
 
 /// TTL of an operator's SVID. Each renewal is checked with the identity provider.
 pub const OPERATOR_SVID_TTL: Duration = Duration::from_hours(1);
@@ -36,6 +36,28 @@ const NAME_PREFIX: &str = "operator/";
 #[must_use]
 pub fn operator_name_vault_record(id: &OperatorId) -> String {
     format!("{NAME_PREFIX}{id}")
+}
+
+impl Operators {
+    /// Checks that a renewal, which carries its session's start time, does not extend the session. A user's session
+    /// also ends when the user signs in again.
+    pub(super) fn check_session_renewal(&self, operator: &Operator) -> Decision<()> {
+        let Some(old) = self.get(&operator.id) else {
+            return Ok(());
+        };
+        let is_over = match old.signed_in_at.cmp(&operator.signed_in_at) {
+            Ordering::Less => false,
+            Ordering::Equal => {
+                old.session_until < operator.session_until
+                    && old.is_session_key(operator.session_key_sha256.as_ref())
+            }
+            Ordering::Greater => old.session_key_sha256.is_some(),
+        };
+        match is_over {
+            true => Err(CommandRefusal::signed_out()),
+            false => Ok(()),
+        }
+    }
 }
 
 impl State {
@@ -60,26 +82,6 @@ impl State {
         let policy = self.require_ttl_policy()?;
         let ttl_max = policy.x509_svid_ttl_for(Some(OPERATOR_SVID_TTL));
         Ok((SpiffeId::operator_id(domain, &id), ttl_max))
-    }
-
-    /// Checks that a renewal, which carries its session's start time, does not extend the session. A user's session
-    /// also ends when the user signs in again.
-    pub(super) fn check_session_renewal(&self, operator: &Operator) -> Decision<()> {
-        let Some(old) = self.operator(&operator.id) else {
-            return Ok(());
-        };
-        let is_over = match old.signed_in_at.cmp(&operator.signed_in_at) {
-            Ordering::Less => false,
-            Ordering::Equal => {
-                old.session_until < operator.session_until
-                    && old.is_session_key(operator.session_key_sha256.as_ref())
-            }
-            Ordering::Greater => old.session_key_sha256.is_some(),
-        };
-        match is_over {
-            true => Err(CommandRefusal::signed_out()),
-            false => Ok(()),
-        }
     }
 
     pub(crate) fn end_session(

@@ -92,13 +92,16 @@ impl State {
         let selectors = selectors.map(|text| text.parse::<Selector>());
         let selectors = selectors.collect::<Result<Selectors, _>>();
         let selectors = selectors.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
-        let entry = self.entry_at_revision(&subject.entry_id, subject.entry_revision, now)?;
+        let entry =
+            self.entries
+                .entry_at_revision(&subject.entry_id, subject.entry_revision, now)?;
         if !self.is_entry_of_pod_node(&agent, &selectors, entry, now) {
             let detail = format!("entry {} is not under the node of {agent}", entry.id);
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
-        self.check_assignments(&agent, entry)?;
-        self.check_witness_quorum_for_entry(now, &entry.id)?;
+        self.kubernetes.check_assignments(&agent, entry)?;
+        self.witnesses
+            .check_witness_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
         Ok((entry, policy.x509_svid_ttl_for(entry.x509_svid_ttl)))
     }
@@ -158,10 +161,15 @@ impl State {
         now: Timestamp,
     ) -> bool {
         let Some(attested) = self.nodes.get(agent) else {
-            return self.is_entry_under_node(agent, selectors, entry, Some(now));
+            return self
+                .entries
+                .is_entry_under_node(agent, selectors, entry, Some(now));
         };
         // An attested agent has selectors that the API does not report for its node, such as its service account.
         let known = selectors.union(&attested.selectors).cloned().collect();
-        !attested.record.banned && self.is_entry_under_node(agent, &known, entry, Some(now))
+        !attested.record.banned
+            && self
+                .entries
+                .is_entry_under_node(agent, &known, entry, Some(now))
     }
 }

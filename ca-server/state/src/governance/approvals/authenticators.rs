@@ -22,6 +22,8 @@ use crate::State;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::format::{FORMAT_RELEASE_0_3, FORMAT_RSA_AUTHENTICATORS};
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::approvals::Approvals;
+use crate::governance::operators::Operators;
 
 /// Maximum number of authenticators, including revoked ones.
 pub const AUTHENTICATORS_MAX: usize = 10_000;
@@ -46,6 +48,27 @@ pub(crate) fn authenticator_leaf_subject(id: &str) -> String {
     format!("authenticator/{id}")
 }
 
+impl Operators {
+    fn owner(&self, authenticator: &Authenticator) -> Option<&Operator> {
+        let id = SpiffeId::parse(&authenticator.operator).ok()?.operator()?;
+        self.get(&id)
+    }
+}
+
+impl Approvals {
+    /// Returns true if the rule accepts approvals only from authenticators.
+    pub(super) fn requires_authenticators(&self) -> bool {
+        self.rule().is_some_and(|rule| rule.demands_authenticators)
+    }
+
+    /// Returns true if the operator has an authenticator, or the rule does not require one.
+    pub(super) fn meets_authenticator_requirement(&self, operator: &SpiffeId) -> bool {
+        let mut all = self.authenticators.values();
+        !self.requires_authenticators()
+            || all.any(|one| one.withdrawn_at_ms == 0 && one.operator == operator.as_str())
+    }
+}
+
 impl State {
     pub(super) fn add_authenticator(
         &mut self,
@@ -54,7 +77,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
         self.check_governance_enabled()?;
-        let person = self.approving_person(context.actor)?;
+        let person = self.operators.approving_person(context.actor)?;
         // Require an approval or a recent sign-in. Otherwise a stolen session key could register an authenticator.
         if context.approval.is_none() && !person.is_sign_in_fresh(context.now) {
             return Err(CommandRefusal::sign_in_too_old());
@@ -149,15 +172,14 @@ impl State {
         let found = found.filter(|one| one.withdrawn_at_ms == 0);
         let found = found.ok_or_else(CommandRefusal::authenticator_unknown)?;
         // A former employee may still have the authenticator, but no longer has a session.
-        match self.owner(found).is_some_and(|owner| owner.is_active(now)) {
+        match self
+            .operators
+            .owner(found)
+            .is_some_and(|owner| owner.is_active(now))
+        {
             true => Ok(found),
             false => Err(CommandRefusal::signed_out()),
         }
-    }
-
-    fn owner(&self, authenticator: &Authenticator) -> Option<&Operator> {
-        let id = SpiffeId::parse(&authenticator.operator).ok()?.operator()?;
-        self.operator(&id)
     }
 
     /// Verifies that this key signed the challenge on the cluster's approval page.
@@ -201,21 +223,8 @@ impl State {
     /// Removes the authenticators of pruned operators. Revoked ones are kept so that they cannot be registered again.
     pub(crate) fn prune_authenticators(&mut self) {
         let mut all = std::mem::take(&mut self.approvals.authenticators);
-        all.retain(|_, one| one.withdrawn_at_ms != 0 || self.owner(one).is_some());
+        all.retain(|_, one| one.withdrawn_at_ms != 0 || self.operators.owner(one).is_some());
         self.approvals.authenticators = all;
-    }
-
-    /// Returns true if the rule accepts approvals only from authenticators.
-    pub(super) fn requires_authenticators(&self) -> bool {
-        self.approval_rule()
-            .is_some_and(|rule| rule.demands_authenticators)
-    }
-
-    /// Returns true if the operator has an authenticator, or the rule does not require one.
-    pub(super) fn meets_authenticator_requirement(&self, operator: &SpiffeId) -> bool {
-        let mut all = self.approvals.authenticators.values();
-        !self.requires_authenticators()
-            || all.any(|one| one.withdrawn_at_ms == 0 && one.operator == operator.as_str())
     }
 }
 

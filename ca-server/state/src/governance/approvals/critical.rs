@@ -13,6 +13,24 @@ use super::is_remote;
 use crate::State;
 use crate::core::command::reviewed;
 use crate::core::refusals::Decision;
+use crate::governance::grants::Grants;
+
+impl Grants {
+    /// Returns true if an update only shortens a grant or narrows its scope, which reduces its holders' access.
+    pub(crate) fn only_narrows(&self, body: &PutGrant) -> bool {
+        let new = body
+            .grant
+            .as_ref()
+            .and_then(|one| Grant::try_from(one).ok());
+        let old = new.as_ref().and_then(|new| self.get(&new.id));
+        let (Some(new), Some(old)) = (new, old) else {
+            return false;
+        };
+        (&new.who, new.role) == (&old.who, old.role)
+            && old.scope.contains_scope(&new.scope)
+            && new.ends_no_later_than(old)
+    }
+}
 
 impl State {
     /// Returns true if this actor's command requires approval. Commands sent over the admin socket never require
@@ -36,21 +54,6 @@ impl State {
     /// Returns true if a command grants privileges or has a destructive effect on the whole trust domain.
     pub(super) fn is_critical(&self, body: &Body) -> bool {
         reviewed(body).is_some_and(|command| command.is_critical(self))
-    }
-
-    /// Returns true if an update only shortens a grant or narrows its scope, which reduces its holders' access.
-    pub(crate) fn only_narrows(&self, body: &PutGrant) -> bool {
-        let new = body
-            .grant
-            .as_ref()
-            .and_then(|one| Grant::try_from(one).ok());
-        let old = new.as_ref().and_then(|new| self.grant(&new.id));
-        let (Some(new), Some(old)) = (new, old) else {
-            return false;
-        };
-        (&new.who, new.role) == (&old.who, old.role)
-            && old.scope.contains_scope(&new.scope)
-            && new.ends_no_later_than(old)
     }
 
     /// Hashes the objects that a command affects, to detect changes while its request is pending.

@@ -105,14 +105,14 @@ impl State {
         let is_eligible = |operator: &&Operator| {
             let id = SpiffeId::operator_id(domain, &operator.id);
             self.check_approver(id.as_str(), request, now).is_ok()
-                && self.meets_authenticator_requirement(&id)
+                && self.approvals.meets_authenticator_requirement(&id)
         };
         let (eligible, needed) = (
             self.operators().filter(is_eligible).count(),
             request.approvals_needed,
         );
         let needs_approvers = request.state() == RequestState::Open && request.due_at_ms == 0;
-        let with = if self.requires_authenticators() {
+        let with = if self.approvals.requires_authenticators() {
             " with an authenticator"
         } else {
             ""

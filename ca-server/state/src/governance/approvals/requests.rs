@@ -168,7 +168,7 @@ impl State {
                 ),
                 action => accepts_admin_svid(action),
             };
-            return match is_offered && self.is_admin(now, &actor.spiffe_id) {
+            return match is_offered && self.entries.is_admin(now, &actor.spiffe_id) {
                 true => Ok(false),
                 false => Err(CommandRefusal::not_for_requester()),
             };
@@ -214,8 +214,9 @@ impl State {
         if !action.is_some_and(|action| action.is_allowed_in_emergency(context.now)) {
             return Err(CommandRefusal::not_for_emergencies());
         }
-        let operator = self.approving_person(context.actor)?;
-        self.check_recent_sign_in(operator, context.now, request)
+        let operator = self.operators.approving_person(context.actor)?;
+        self.epochs
+            .check_recent_sign_in(operator, context.now, request)
     }
 
     pub(super) fn deny_action(

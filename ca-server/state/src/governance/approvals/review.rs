@@ -22,8 +22,43 @@ use crate::core::apply_context::ApplyContext;
 use crate::core::command::reviewed;
 use crate::core::event::Event;
 use crate::core::format::FORMAT_GUARDS;
+use crate::governance::grants::Grants;
 use crate::governance::privilege::Holder;
 use crate::governance::privilege::relations::Budget;
+
+impl Grants {
+    fn requested_grant(&self, action: &Body) -> Option<Grant> {
+        match action {
+            Body::PutGrant(body) => body.grant.as_ref()?.try_into().ok(),
+            Body::ConfirmGrant(body) => self.get(&body.id.parse().ok()?).cloned(),
+            _ => None,
+        }
+    }
+
+    /// Returns the SPIFFE IDs to which an action grants a role or the `admin` or `downstream` flag.
+    fn promoted_ids(&self, action: &Body) -> Vec<SpiffeId> {
+        let entries: Vec<_> = match action {
+            Body::CreateEntries(body) => body.entries.iter().collect(),
+            Body::UpdateEntries(body) => body.updates.iter().flat_map(|one| &one.entry).collect(),
+            _ => Vec::new(),
+        };
+        let marked = entries
+            .into_iter()
+            .filter(|one| one.admin || one.downstream);
+        let mut ids: Vec<_> = marked
+            .filter_map(|one| SpiffeId::parse(&one.spiffe_id).ok())
+            .collect();
+        if let Some(grant) = self.requested_grant(action) {
+            // No entry can have an operator's ID.
+            ids.extend(
+                grant
+                    .holder_spiffe_ids()
+                    .filter(|id| id.operator().is_none()),
+            );
+        }
+        ids
+    }
+}
 
 impl State {
     /// Returns what a command would change. This is the input to the site policy.
@@ -32,7 +67,7 @@ impl State {
         let changes = reviewed(body).map(|command| command.changes(self, actor));
         let mut changes = changes.unwrap_or_default();
         for change in &mut changes {
-            self.withhold_tokens(change);
+            self.tokens.withhold_tokens(change);
         }
         changes
     }
@@ -84,7 +119,7 @@ impl State {
         let entries: Vec<_> = entries
             .filter_map(|one| RegistrationEntry::try_from(&one).ok())
             .collect();
-        let grant = self.requested_grant(action);
+        let grant = self.grants.requested_grant(action);
         if !entries.is_empty() || grant.is_some() {
             changes.push(Change {
                 fields: self
@@ -95,14 +130,6 @@ impl State {
             });
         }
         ChangeList { changes }
-    }
-
-    fn requested_grant(&self, action: &Body) -> Option<Grant> {
-        match action {
-            Body::PutGrant(body) => body.grant.as_ref()?.try_into().ok(),
-            Body::ConfirmGrant(body) => self.grant(&body.id.parse().ok()?).cloned(),
-            _ => None,
-        }
     }
 
     /// Returns true if the action's current effects do not exceed what the approvers reviewed.
@@ -152,7 +179,8 @@ impl State {
         let open = self.approvals.requests.iter();
         let open = open.filter(|(_, one)| one.state() == RequestState::Open);
         let open = open.filter_map(|(id, one)| Some((*id, one, decode_action(&one.action)?)));
-        let open = open.map(|(id, one, action)| (id, one, self.promoted_ids(&action), action));
+        let open =
+            open.map(|(id, one, action)| (id, one, self.grants.promoted_ids(&action), action));
         let open: Vec<_> = open.filter(|(_, _, ids, _)| !ids.is_empty()).collect();
         if open.is_empty() {
             return;
@@ -175,30 +203,6 @@ impl State {
             self.void_request(context, &id);
         }
         context.approval = approval;
-    }
-
-    /// Returns the SPIFFE IDs to which an action grants a role or the `admin` or `downstream` flag.
-    fn promoted_ids(&self, action: &Body) -> Vec<SpiffeId> {
-        let entries: Vec<_> = match action {
-            Body::CreateEntries(body) => body.entries.iter().collect(),
-            Body::UpdateEntries(body) => body.updates.iter().flat_map(|one| &one.entry).collect(),
-            _ => Vec::new(),
-        };
-        let marked = entries
-            .into_iter()
-            .filter(|one| one.admin || one.downstream);
-        let mut ids: Vec<_> = marked
-            .filter_map(|one| SpiffeId::parse(&one.spiffe_id).ok())
-            .collect();
-        if let Some(grant) = self.requested_grant(action) {
-            // No entry can have an operator's ID.
-            ids.extend(
-                grant
-                    .holder_spiffe_ids()
-                    .filter(|id| id.operator().is_none()),
-            );
-        }
-        ids
     }
 }
 

@@ -21,12 +21,45 @@ use mintmark_proto::mintmark::raft::v1::{Actor, ApproveAction, CommandResult};
 use super::requests::parse_request_id;
 use super::{decode_action, is_person};
 use crate::State;
+use crate::cluster::epoch::EpochHistory;
 use crate::core::apply_context::ApplyContext;
 use crate::core::refusals::{CommandRefusal, Decision};
-use crate::governance::operators::operator_selectors;
+use crate::governance::operators::{Operators, operator_selectors};
 
 /// Maximum length of a public key or a signature in bytes.
 const KEY_BYTES_MAX: usize = 128;
+
+impl Operators {
+    /// Returns the signed-in user who sent the command. Fails for tools and other actors.
+    pub(super) fn approving_person(&self, actor: &Actor) -> Decision<&Operator> {
+        let id = SpiffeId::parse(&actor.spiffe_id).ok();
+        let id = id.filter(|_| actor.kind() == Kind::Operator);
+        let operator = id.and_then(|id| self.get(&id.operator()?));
+        operator
+            .filter(|operator| is_person(operator))
+            .ok_or_else(CommandRefusal::only_people_approve)
+    }
+}
+
+impl EpochHistory {
+    /// Requires a recent sign-in, so that a stolen session key cannot be used to approve requests. Signing in is
+    /// impossible while issuance is on hold, so the last sign-in is sufficient for confirming a restore.
+    pub(super) fn check_recent_sign_in(
+        &self,
+        operator: &Operator,
+        now: Timestamp,
+        request: &ActionRequest,
+    ) -> Decision<()> {
+        let ends_hold = || match decode_action(&request.action) {
+            Some(Body::AllowOnce(one)) => matches!(one.action, Some(Allowed::ConfirmRestore(_))),
+            _ => false,
+        };
+        match operator.is_sign_in_fresh(now) || self.hold().is_some() && ends_hold() {
+            true => Ok(()),
+            false => Err(CommandRefusal::sign_in_too_old()),
+        }
+    }
+}
 
 impl State {
     pub(super) fn approve_action(
@@ -77,12 +110,12 @@ impl State {
         request: &ActionRequest,
         now: Timestamp,
     ) -> Decision<Approval> {
-        let operator = self.approving_person(actor)?;
+        let operator = self.operators.approving_person(actor)?;
         self.check_approver(&actor.spiffe_id, request, now)?;
-        if self.requires_authenticators() {
+        if self.approvals.requires_authenticators() {
             return Err(CommandRefusal::authenticator_needed());
         }
-        self.check_recent_sign_in(operator, now, request)?;
+        self.epochs.check_recent_sign_in(operator, now, request)?;
         check_first_approval(request, &actor.spiffe_id)?;
         let is_short = body.public_key.len().max(body.signature.len()) <= KEY_BYTES_MAX;
         let is_of_session =
@@ -172,16 +205,6 @@ impl State {
             && !self.has_enough_approvals(request, now)
     }
 
-    /// Returns the signed-in user who sent the command. Fails for tools and other actors.
-    pub(super) fn approving_person(&self, actor: &Actor) -> Decision<&Operator> {
-        let id = SpiffeId::parse(&actor.spiffe_id).ok();
-        let id = id.filter(|_| actor.kind() == Kind::Operator);
-        let operator = id.and_then(|id| self.operator(&id.operator()?));
-        operator
-            .filter(|operator| is_person(operator))
-            .ok_or_else(CommandRefusal::only_people_approve)
-    }
-
     /// Checks that the approver is not the requester, and has held a suitable role since before the request was opened.
     pub(super) fn check_approver(
         &self,
@@ -214,24 +237,6 @@ impl State {
             true => Ok(()),
             false if request.by_admins_only => Err(CommandRefusal::only_admins_approve()),
             false => Err(CommandRefusal::no_role_to_approve()),
-        }
-    }
-
-    /// Requires a recent sign-in, so that a stolen session key cannot be used to approve requests. Signing in is
-    /// impossible while issuance is on hold, so the last sign-in is sufficient for confirming a restore.
-    pub(super) fn check_recent_sign_in(
-        &self,
-        operator: &Operator,
-        now: Timestamp,
-        request: &ActionRequest,
-    ) -> Decision<()> {
-        let ends_hold = || match decode_action(&request.action) {
-            Some(Body::AllowOnce(one)) => matches!(one.action, Some(Allowed::ConfirmRestore(_))),
-            _ => false,
-        };
-        match operator.is_sign_in_fresh(now) || self.issuance_hold().is_some() && ends_hold() {
-            true => Ok(()),
-            false => Err(CommandRefusal::sign_in_too_old()),
         }
     }
 }

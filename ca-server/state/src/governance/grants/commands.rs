@@ -41,7 +41,7 @@ impl ReplicatedCommand for PutGrant {
 }
 
 impl ReviewedCommand for PutGrant {
-    const CRITICAL: When<Self> = When::If(|body, state| !state.only_narrows(body));
+    const CRITICAL: When<Self> = When::If(|body, state| !state.grants.only_narrows(body));
     const GOVERNED_BY_POLICY: When<Self> = Self::CRITICAL;
     const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::If(|body, now| {
         let latest = now.saturating_add(ELEVATION_MAX);

@@ -8,17 +8,9 @@ use crate::State;
 use crate::audit::changes::objects::selector_text;
 use crate::audit::changes::{Fields, diff};
 use crate::governance::grants::grant_leaf_subject;
-use crate::governance::operators::operator_leaf_subject;
+use crate::governance::operators::{Operators, operator_leaf_subject};
 
-impl State {
-    /// Compares a grant with the stored grant that has the same ID.
-    pub(super) fn grant_change(&self, action: &str, after: &Grant) -> Change {
-        let before = after.id.parse().ok().and_then(|id| self.grant(&id));
-        let before = before.map(|old| self.grant_fields(&Grant::from(old)));
-        let after_fields = Some(self.grant_fields(after));
-        diff(action, grant_leaf_subject(&after.id), before, after_fields)
-    }
-
+impl Operators {
     pub(super) fn grant_fields(&self, grant: &Grant) -> Fields {
         let Grant {
             // The ID is the subject of the change, and `apply()` assigns the creation time.
@@ -48,7 +40,7 @@ impl State {
         if !selector.value.starts_with(PERSON_SELECTOR_PREFIX) {
             return text;
         }
-        let mut operators = self.operators();
+        let mut operators = self.iter();
         let known = operators.find(|one| {
             one.person_selector()
                 .is_some_and(|own| own.kind() == selector.kind && own.value() == selector.value)
@@ -57,5 +49,15 @@ impl State {
             Some(operator) => operator_leaf_subject(&operator.id.to_string()),
             None => operator_leaf_subject("unknown"),
         }
+    }
+}
+
+impl State {
+    /// Compares a grant with the stored grant that has the same ID.
+    pub(super) fn grant_change(&self, action: &str, after: &Grant) -> Change {
+        let before = after.id.parse().ok().and_then(|id| self.grant(&id));
+        let before = before.map(|old| self.operators.grant_fields(&Grant::from(old)));
+        let after_fields = Some(self.operators.grant_fields(after));
+        diff(action, grant_leaf_subject(&after.id), before, after_fields)
     }
 }

@@ -27,8 +27,30 @@ use crate::State;
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::entries::RegistrationEntries;
 use crate::entries::authorization::ENTRY_DEPTH_MAX;
 use crate::governance::api_keys::api_key_selector;
+use crate::governance::grants::Grants;
+
+impl Grants {
+    pub(super) fn key_gave_privileges(&self, id: &OperatorId) -> bool {
+        api_key_selector(id)
+            .is_some_and(|selector| self.iter().any(|grant| grant.who.contains(&selector)))
+    }
+}
+
+impl RegistrationEntries {
+    fn with_ancestors(&self, mut ids: BTreeSet<SpiffeId>) -> BTreeSet<SpiffeId> {
+        let mut level: Vec<SpiffeId> = ids.iter().cloned().collect();
+        for _ in 0..ENTRY_DEPTH_MAX {
+            let entries = level.iter().flat_map(|id| self.with_spiffe_id(id));
+            let above: BTreeSet<_> = entries.map(|entry| entry.parent_id.clone()).collect();
+            level = above.into_iter().filter(|id| !id.is_reserved()).collect();
+            level.retain(|id| ids.insert(id.clone()));
+        }
+        ids
+    }
+}
 
 impl State {
     /// Returns true if the cluster's current format would accept this remote command, but format 7 would reject it or
@@ -102,14 +124,6 @@ impl State {
             || served.any(|entry| ways.contains(&entry.spiffe_id))
     }
 
-    pub(super) fn key_gave_privileges(&self, id: &OperatorId) -> bool {
-        api_key_selector(id).is_some_and(|selector| {
-            self.grants
-                .iter()
-                .any(|grant| grant.who.contains(&selector))
-        })
-    }
-
     /// If a context is given, the sets are cached for the whole command. This is safe because an entry that passes the
     /// check never adds to them.
     pub(super) fn check_led_nowhere(
@@ -141,7 +155,7 @@ impl State {
         let marked = self.entries.admin_or_downstream();
         let marked = marked.map(|entry| entry.spiffe_id.clone());
         let granted = self.grants.iter().flat_map(Grant::holder_spiffe_ids);
-        self.with_ancestors(marked.chain(granted).collect())
+        self.entries.with_ancestors(marked.chain(granted).collect())
     }
 
     fn ancestors_with_out_of_scope_secrets(&self, roles: &ScopedRoles) -> BTreeSet<SpiffeId> {
@@ -150,18 +164,8 @@ impl State {
         let foreign = secrets.filter(|secret| !reach.contains_scope(&secret.scope));
         let entries = foreign.flat_map(|secret| &secret.entry_ids);
         let parents = entries.filter_map(|id| Some(self.entries.get(id)?.parent_id.clone()));
-        self.with_ancestors(parents.filter(|id| !id.is_reserved()).collect())
-    }
-
-    fn with_ancestors(&self, mut ids: BTreeSet<SpiffeId>) -> BTreeSet<SpiffeId> {
-        let mut level: Vec<SpiffeId> = ids.iter().cloned().collect();
-        for _ in 0..ENTRY_DEPTH_MAX {
-            let entries = level.iter().flat_map(|id| self.entries.with_spiffe_id(id));
-            let above: BTreeSet<_> = entries.map(|entry| entry.parent_id.clone()).collect();
-            level = above.into_iter().filter(|id| !id.is_reserved()).collect();
-            level.retain(|id| ids.insert(id.clone()));
-        }
-        ids
+        self.entries
+            .with_ancestors(parents.filter(|id| !id.is_reserved()).collect())
     }
 
     /// Returns the child entries and node aliases of this token's agent, whether or not it has joined.

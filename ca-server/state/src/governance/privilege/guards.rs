@@ -16,12 +16,22 @@ use crate::State;
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::grants::Grants;
 
 /// A non-admin operator who is assigning an identity.
 #[derive(Clone, Copy)]
 pub(crate) struct Assigner<'a> {
     pub(crate) spiffe_id: &'a str,
     pub(crate) roles: &'a ScopedRoles,
+}
+
+impl Grants {
+    fn every_key_has_role(&self) -> bool {
+        let shown = crate::governance::api_keys::api_key_flow_selector()
+            .into_iter()
+            .collect();
+        !self.matching(&shown).is_empty()
+    }
 }
 
 /// Criticality checks, which determine whether a single admin may issue a credential without approval.
@@ -57,7 +67,7 @@ impl State {
     /// their own role.
     pub(crate) fn key_gives_privileges(&self, id: &str) -> bool {
         id.parse().is_ok_and(|id| match self.format_version() {
-            ..FORMAT_GUARDS => self.key_gave_privileges(&id),
+            ..FORMAT_GUARDS => self.grants.key_gave_privileges(&id),
             _ => self.is_guarded_by_approvals(Holder::ApiKey(&id)),
         })
     }
@@ -66,14 +76,7 @@ impl State {
     pub(crate) fn new_key_gives_privileges(&self, id: Option<&str>) -> bool {
         let by_id = |id| self.key_gives_privileges(id);
         self.format_version() >= FORMAT_GUARDS
-            && id.map_or_else(|| self.every_key_has_role(), by_id)
-    }
-
-    fn every_key_has_role(&self) -> bool {
-        let shown = crate::governance::api_keys::api_key_flow_selector()
-            .into_iter()
-            .collect();
-        !self.grants.matching(&shown).is_empty()
+            && id.map_or_else(|| self.grants.every_key_has_role(), by_id)
     }
 
     /// Secrets are exempt, because an admin already manages all secrets and can allow any entry to read them.

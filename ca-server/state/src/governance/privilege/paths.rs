@@ -10,6 +10,7 @@ use mintmark_proto::mintmark::state::v1::JoinToken;
 use super::edges::{Step, Via, is_any_exchanged_agent};
 use super::{Holder, Walk};
 use crate::State;
+use crate::entries::RegistrationEntries;
 
 /// The object of an inverse query.
 #[derive(Debug, Clone, Copy)]
@@ -22,11 +23,26 @@ pub enum Target<'a> {
     Secret(&'a WorkloadSecret),
 }
 
+impl RegistrationEntries {
+    fn add_target<'a>(&'a self, walk: &mut Walk<'a>, target: Target<'a>) {
+        match target {
+            Target::Identity(id) => walk.visit(id.clone()),
+            Target::Entry(entry) => walk.visit_entry(entry),
+            Target::Secret(secret) => {
+                // Reverse the order, because the walk visits the most recently added entry first.
+                let ids = secret.entry_ids.iter().rev();
+                let entries = ids.filter_map(|id| self.get(id));
+                entries.for_each(|entry| walk.visit_entry(entry));
+            }
+        }
+    }
+}
+
 impl State {
     /// Lazily iterates over the edges that lead to the target, nearest first.
     pub fn steps_to<'a>(&'a self, target: Target<'a>) -> impl Iterator<Item = Step<'a>> + use<'a> {
         let mut walk = Walk::up(self);
-        self.add_target(&mut walk, target);
+        self.entries.add_target(&mut walk, target);
         walk
     }
 
@@ -43,7 +59,7 @@ impl State {
     ) -> (Vec<Step<'a>>, Vec<&'a JoinToken>) {
         let mut walk = Walk::up(self);
         for target in targets {
-            self.add_target(&mut walk, target);
+            self.entries.add_target(&mut walk, target);
         }
         let steps = walk.by_ref().collect();
         let ids = walk.finish();
@@ -59,19 +75,6 @@ impl State {
     pub fn api_keys_with<'a>(&'a self, grant: &Grant) -> impl Iterator<Item = &'a ApiKey> {
         let keys = self.api_keys();
         keys.filter(|key| grant.is_held_by(&self.api_key_selectors(&key.id)))
-    }
-
-    fn add_target<'a>(&'a self, walk: &mut Walk<'a>, target: Target<'a>) {
-        match target {
-            Target::Identity(id) => walk.visit(id.clone()),
-            Target::Entry(entry) => walk.visit_entry(entry),
-            Target::Secret(secret) => {
-                // Reverse the order, because the walk visits the most recently added entry first.
-                let ids = secret.entry_ids.iter().rev();
-                let entries = ids.filter_map(|id| self.entries.get(id));
-                entries.for_each(|entry| walk.visit_entry(entry));
-            }
-        }
     }
 
     /// The IDs that a node has after joining with this token, before any entry applies.

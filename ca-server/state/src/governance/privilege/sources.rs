@@ -15,7 +15,18 @@ use super::{Holder, Privilege};
 use crate::State;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
-use crate::governance::approvals::decode_action;
+use crate::governance::approvals::{Approvals, decode_action};
+
+impl Approvals {
+    /// An operator's import can wait for approval like any other command. A Kubernetes resource cannot, because it has
+    /// no requester.
+    fn check_relayed_federation(&self, source: Source) -> Decision<()> {
+        match source == Source::Kubernetes && self.rule().is_some() {
+            true => Err(CommandRefusal::resource_federation_needs_approval()),
+            false => Ok(()),
+        }
+    }
+}
 
 impl State {
     /// Returns the actor for a command whose content comes from `source`, restricted accordingly if the cluster's
@@ -53,7 +64,9 @@ impl State {
     /// # Errors
     /// Returns a user-facing error message.
     pub fn check_limited_federation(&self, source: Source) -> Result<(), String> {
-        self.check_relayed_federation(source).map_err(message)
+        self.approvals
+            .check_relayed_federation(source)
+            .map_err(message)
     }
 
     /// Checks that the actor's source may send this kind of command. Entries are checked individually later.
@@ -61,7 +74,7 @@ impl State {
         if actor.source == i32::from(Source::Unspecified) || self.format_version() < FORMAT_GUARDS {
             return Ok(());
         }
-        self.check_confined_federation(actor, body)?;
+        self.kubernetes.check_confined_federation(actor, body)?;
         let refused = || {
             CommandRefusal::new(
                 Refusal::NotAuthorized,
@@ -79,22 +92,13 @@ impl State {
                 | Body::RemoveFederation(_),
             )
             | (Source::Import, Body::AppendAuthorities(_)) => Ok(()),
-            (source, Body::PutFederation(_)) => self.check_relayed_federation(source),
+            (source, Body::PutFederation(_)) => self.approvals.check_relayed_federation(source),
             (Source::Import, Body::OpenRequest(request)) => {
                 let action = decode_action(&request.action);
                 let action = action.filter(|action| !matches!(action, Body::OpenRequest(_)));
                 self.check_source(actor, &action.ok_or_else(refused)?)
             }
             _ => Err(refused()),
-        }
-    }
-
-    /// An operator's import can wait for approval like any other command. A Kubernetes resource cannot, because it has
-    /// no requester.
-    fn check_relayed_federation(&self, source: Source) -> Decision<()> {
-        match source == Source::Kubernetes && self.approval_rule().is_some() {
-            true => Err(CommandRefusal::resource_federation_needs_approval()),
-            false => Ok(()),
         }
     }
 
