@@ -104,6 +104,8 @@ impl Node {
             Value::Signed(value) => Unexpected::Signed(*value),
             Value::Unsigned(value) => Unexpected::Unsigned(*value),
             Value::Float(value) => Unexpected::Float(*value),
+            // Any file is a YAML string, including a token or a key that was given in place of a kubeconfig.
+            Value::Text(_) if self.yaml_text.is_some() => Unexpected::Other("string"),
             Value::Text(text) => Unexpected::Str(text),
             Value::List(_) => Unexpected::Seq,
             Value::Table(_) => Unexpected::Map,

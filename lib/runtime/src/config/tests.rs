@@ -316,3 +316,11 @@ fn a_file_with_only_comments_is_an_empty_table() {
         assert_eq!(parsed.unwrap(), BTreeMap::new());
     }
 }
+
+#[test]
+fn a_credential_in_place_of_a_yaml_table_is_not_printed() {
+    for text in ["c2VjcmV0", "server: c2VjcmV0", "peers: c2VjcmV0"] {
+        let error = yaml(text).unwrap_err().to_string();
+        assert!(!error.contains("c2VjcmV0"), "{error}");
+    }
+}
