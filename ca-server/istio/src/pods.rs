@@ -3,7 +3,7 @@
 use mintmark_attestation::k8s_psat::objects::{
     Node, Review, ReviewRequest, ReviewSpec, TOKEN_REVIEWS_PATH,
 };
-use mintmark_k8s::pod::{Pod, PodList};
+use mintmark_k8s::pod::Pod;
 use mintmark_k8s::{KubernetesError, is_object_name};
 use mintmark_kubernetes::clusters::Cluster;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -12,6 +12,12 @@ use serde::de::DeserializeOwned;
 
 use crate::ProxyError;
 use crate::settings::ServiceAccount;
+
+/// `items` is required, so that a malformed response is reported as an outage instead of a missing pod.
+#[derive(serde::Deserialize)]
+struct PodList {
+    items: Vec<Pod>,
+}
 
 /// The audience of the tokens that Istio mounts into its proxies.
 const AUDIENCE: &str = "istio-ca";
