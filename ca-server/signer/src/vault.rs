@@ -79,8 +79,8 @@ impl Vault {
     /// [`Self::unseal_with_services`].
     ///
     /// # Errors
-    /// Returns the same errors as [`Self::open_or_create`]. Also fails if a key service fails while a new vault is
-    /// being created.
+    /// Fails if the file cannot be read, written or decrypted, or if a key service fails while a new vault is being
+    /// created.
     pub fn open<'a>(
         host: &'a Host,
         file: &'a Path,

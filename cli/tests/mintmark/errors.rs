@@ -35,6 +35,7 @@ fn every_code_is_in_the_error_index_and_no_other() {
     for directory in [
         "src",
         "common/src",
+        "console/src",
         "daemons/src",
         "doctor/src",
         "svid-files/src",
