@@ -51,10 +51,29 @@ const GLOBAL_FLAGS: &str = "For global options such as --output, see `mintmark -
 /// Builds the command tree. Every command accepts the global flags, but they are listed only in `mintmark --help`, to
 /// avoid cluttering each command's help.
 pub fn command() -> clap::Command {
+    command_with_help_for(&|_| true)
+}
+
+/// Like [`command`], but completes only the commands that `line` names. Copying the global flags into all others would
+/// take longer than most commands run.
+pub fn command_for(line: &[std::ffi::OsString]) -> clap::Command {
+    command_with_help_for(&|command| {
+        let mut names = command.get_all_aliases().chain([command.get_name()]);
+        names.any(|name| line.iter().any(|word| word == name))
+    })
+}
+
+fn command_with_help_for(is_needed: &dyn Fn(&clap::Command) -> bool) -> clap::Command {
     let command = Cli::command();
     let global = command.get_arguments().filter(|one| one.is_global_set());
     let global: Vec<Arg> = global.map(|one| one.clone().hide(true)).collect();
-    groups::arrange(command.mut_subcommands(|inner| with_hidden(inner, &global)))
+    groups::arrange(command.mut_subcommands(|inner| {
+        if is_needed(&inner) {
+            with_hidden(inner, &global)
+        } else {
+            inner
+        }
+    }))
 }
 
 fn with_hidden(command: clap::Command, global: &[Arg]) -> clap::Command {

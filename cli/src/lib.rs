@@ -47,8 +47,8 @@ const AGENT_WORKER_THREADS_MAX: usize = 2;
 /// Parses the command line. Directory flags override socket variables, which may refer to another cluster. A selected
 /// local cluster overrides a remote cluster that is set only in the environment.
 fn parse() -> Result<Cli, clap::Error> {
-    let mut command = with_lenient_variables(args::command());
     let line: Vec<_> = std::env::args_os().collect();
+    let mut command = with_lenient_variables(args::command_for(&line));
     let matches = command.try_get_matches_from_mut(&line);
     let matches = matches.map_err(|mut error| {
         args::hints::add_suggestions(&mut error, &line);
