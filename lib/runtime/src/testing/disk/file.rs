@@ -116,7 +116,7 @@ impl SimFile {
         let end = offset + bytes.len() as u64;
         let extends = end > self.length();
         if extends {
-            self.now.resize(index(end), 0);
+            set_length(&mut self.now, index(end));
         }
         self.now[index(offset)..index(end)].copy_from_slice(&bytes);
         self.allocated
@@ -129,7 +129,7 @@ impl SimFile {
     }
 
     pub fn set_length(&mut self, length: u64) {
-        self.now.resize(index(length), 0);
+        set_length(&mut self.now, index(length));
         self.forget_beyond(length);
         self.pending.push(PendingChange::SetLength(length));
     }
@@ -139,11 +139,11 @@ impl SimFile {
         self.now.clone_from(&self.synced);
         for change in &self.pending {
             match change {
-                PendingChange::SetLength(length) => self.now.resize(index(*length), 0),
+                PendingChange::SetLength(length) => set_length(&mut self.now, index(*length)),
                 PendingChange::Write { offset, bytes, .. } => {
                     let (start, end) = (index(*offset), index(*offset) + bytes.len());
                     if end > self.now.len() {
-                        self.now.resize(end, 0);
+                        set_length(&mut self.now, end);
                     }
                     self.now[start..end].copy_from_slice(bytes);
                 }
@@ -171,7 +171,7 @@ impl SimFile {
                 PendingChange::SetLength(length) => {
                     let alive = fate.keeps_length(number);
                     if alive {
-                        self.synced.resize(index(length), 0);
+                        set_length(&mut self.synced, index(length));
                     }
                     (alive, alive)
                 }
@@ -183,7 +183,7 @@ impl SimFile {
                     let (parts, whole) = fate.surviving(number, offset, bytes.len());
                     let end = index(offset) + bytes.len();
                     if extends && fate.keeps_length(number) && end > self.synced.len() {
-                        self.synced.resize(end, 0);
+                        set_length(&mut self.synced, end);
                     }
                     for part in &parts {
                         let from = index(part.start - offset)..index(part.end - offset);
@@ -204,7 +204,7 @@ impl SimFile {
     fn put(&mut self, offset: u64, bytes: &[u8], extends: bool) {
         let (start, end) = (index(offset), index(offset) + bytes.len());
         if extends && end > self.synced.len() {
-            self.synced.resize(end, 0);
+            set_length(&mut self.synced, end);
         }
         let end = end.min(self.synced.len());
         if start < end {
@@ -244,4 +244,10 @@ impl SimFile {
 
 fn index(offset: u64) -> usize {
     usize::try_from(offset).expect("a simulated file fits into memory")
+}
+
+/// Like `Vec::resize`, which writes one byte at a time in an unoptimised build.
+fn set_length(bytes: &mut Vec<u8>, length: usize) {
+    bytes.truncate(length);
+    bytes.append(&mut vec![0; length.saturating_sub(bytes.len())]);
 }
