@@ -46,6 +46,12 @@ fn findings(sources: &[(PathBuf, String)]) -> BTreeSet<String> {
         // Whom an agent asks about its workloads.
         if path.starts_with("node-agent/src/workload") && text.contains("Some(AttestorDependency {")
         {
+            let pod_rules = include_str!("../../../lib/k8s/src/selectors.rs");
+            let text = if path.ends_with("k8s.rs") {
+                pod_rules
+            } else {
+                text
+            };
             let (_, kind) = text.split_once("const SELECTOR_KIND: &str = ").unwrap();
             found.extend(quoted(kind));
         }

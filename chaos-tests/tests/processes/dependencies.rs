@@ -27,7 +27,10 @@ const LAYERS: [(&str, &[&str]); 10] = [
             "node-agent",
         ],
     ),
-    ("benches", &["workload-api", "ca-server", "node-agent"]),
+    (
+        "benches",
+        &["chaos-tests", "workload-api", "ca-server", "node-agent"],
+    ),
     ("chaos-tests", &["workload-api", "ca-server", "node-agent"]),
 ];
 
