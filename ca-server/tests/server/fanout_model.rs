@@ -18,6 +18,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{Entry, Role};
 use mintmark_queries::affected_agents::{Urgency, affected_agents, agents_with_changed_privileges};
 use mintmark_queries::privileged_ids::{PrivilegedIds, may_outdate_privileged_ids, privileged_ids};
+use mintmark_runtime::testing::sample_or_exhaustive;
 use mintmark_state::testing::*;
 use mintmark_state::{ENTRY_BATCH_MAX, EVENTS_MAX, NAMESAKES_MAX, State, StatePosition};
 use proptest::prelude::*;
@@ -454,7 +455,7 @@ fn seeded(cases: u32) -> ProptestConfig {
 }
 
 proptest! {
-    #![proptest_config(seeded(1_000))]
+    #![proptest_config(seeded(sample_or_exhaustive(100, 1_000)))]
 
     #[test]
     fn incremental_updates_equal_a_full_recomputation(steps in prop::collection::vec(step(PARENT_AGENTS), 0..80)) {
@@ -463,7 +464,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(seeded(100))]
+    #![proptest_config(seeded(sample_or_exhaustive(20, 100)))]
 
     #[test]
     fn the_same_holds_with_more_namesakes_than_are_reported(steps in prop::collection::vec(step(14), 0..60)) {

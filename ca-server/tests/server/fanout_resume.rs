@@ -20,6 +20,7 @@ use mintmark_proto::mintmark::raft::v1::{
     CreateEntries, DeleteEntries, PutFederation, RemoveFederation, UpdateEntries, update_entries,
 };
 use mintmark_proto::mintmark::state::v1::Entry;
+use mintmark_runtime::testing::sample_or_exhaustive;
 use mintmark_state::testing::*;
 use mintmark_state::{State, StatePosition};
 use proptest::prelude::*;
@@ -322,7 +323,7 @@ fn run(cluster: &mut TestCluster, step: &Step) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: sample_or_exhaustive(150, 1_000), ..ProptestConfig::default() })]
 
     #[test]
     fn resuming_leads_to_what_a_first_connection_leads_to(before in steps(), after in steps()) {

@@ -7,6 +7,7 @@ use mintmark_governance::role::{OperatorRole, Permission, ScopedRole};
 use mintmark_identity::entropy::{Entropy, SeededEntropy, draw_u64};
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, SearchRequest};
 use mintmark_runtime::testing::disk::{DiskOperation, SimDisk};
+use mintmark_runtime::testing::sample_or_exhaustive;
 use mintmark_state::erased::{LOST_LEAF_ACTION, lost_leaf_placeholder};
 
 use super::*;
@@ -115,7 +116,7 @@ async fn found(index: &SearchIndex, query: &SearchRequest, from_end: bool) -> Ve
 
 #[tokio::test]
 async fn the_index_finds_what_a_reader_of_all_leaves_finds() {
-    for seed in 0..60 {
+    for seed in 0..sample_or_exhaustive(12, 60) {
         let entropy = SeededEntropy::new(seed);
         let (disk, log) = (SimDisk::new(seed), FakeLog::new(0));
         let mut leaves = Vec::new();

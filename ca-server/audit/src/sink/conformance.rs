@@ -247,7 +247,9 @@ async fn power_that_goes_at_any_operation_loses_nothing() {
         let tasks = start(&whole, &FakeLog::new(TWO_BATCHES), kind);
         whole.gets(kind, TWO_BATCHES, Duration::from_secs(20)).await;
         end(tasks).await;
-        for operation in 0..whole.disk(kind).operations().total() {
+        for operation in
+            (0..whole.disk(kind).operations().total()).step_by(sample_or_exhaustive(3, 1))
+        {
             let mut site = SinkTestEnvironment::new(operation);
             let log = FakeLog::new(TWO_BATCHES);
             site.disk(kind).cut_power_at_operation(operation);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use chaos_tests::sim::disk::{FaultCoverage, SimDisk, WriteSurvival};
 use mintmark_runtime::disk::{Disk, MODE_DIRECTORY, MODE_SECRET, StoreBackend};
-use mintmark_runtime::testing::disk_conformance;
+use mintmark_runtime::testing::{disk_conformance, sample_or_exhaustive};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use redb::StorageBackend;
@@ -296,7 +296,7 @@ fn add(sum: &mut FaultCoverage, one: FaultCoverage) {
 fn what_was_synced_is_there_and_what_is_there_was_written() {
     let mut runner = TestRunner::new_with_rng(
         Config {
-            cases: 150,
+            cases: sample_or_exhaustive(50, 150),
             failure_persistence: None,
             ..Config::default()
         },
@@ -333,7 +333,7 @@ fn what_was_synced_is_there_and_what_is_there_was_written() {
         ("temporary files left", covered.temporaries_left),
         ("kills", covered.kills),
     ] {
-        assert!(times >= 10, "{what}: only {times}");
+        assert!(times >= sample_or_exhaustive(2, 10), "{what}: only {times}");
     }
 }
 

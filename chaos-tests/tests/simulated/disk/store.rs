@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use chaos_tests::sim::disk::{DiskImage, FaultCoverage, SimDisk};
 use mintmark_runtime::disk::Disk;
+use mintmark_runtime::testing::sample_or_exhaustive;
 use redb::{
     Builder, Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, TableError,
 };
@@ -213,6 +214,9 @@ fn crash_everywhere(phases: Phases) {
         }
         assert_eq!(read(&database), records(COMMITS), "{context}");
         drop(database);
+        if operation % sample_or_exhaustive(7, 1) != 0 {
+            continue;
+        }
         let again = crash_in_recovery(&image, held, seed, &context);
         crashes += again.crashes_in_operation;
         covered.writes_torn += again.writes_torn;
