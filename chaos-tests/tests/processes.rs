@@ -2,14 +2,12 @@
 
 mod advice_register;
 mod applications;
-mod audit_proof;
 mod brokers;
 mod cli_errors;
 mod configuration;
 mod console;
 mod daemons;
 mod dependencies;
-mod distance;
 mod error_codes;
 mod federation;
 mod frozen_servers;

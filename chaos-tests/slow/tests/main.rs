@@ -19,6 +19,7 @@ mod kills;
 mod kube_apiserver;
 mod models;
 mod pinned_seeds;
+mod processes;
 mod recovery;
 mod restart;
 mod servers;

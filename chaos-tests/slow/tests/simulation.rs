@@ -1,10 +1,12 @@
-//! The simulator's modes: without faults, with replays and with power cuts. `.ci/full` also runs hundreds of seeds.
+//! The simulator's modes: without faults, with failing key services, with replays and with power cuts. `.ci/full` also runs hundreds of seeds.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::process::Command;
 
 use chaos_tests::real_processes::binary::simulator_binary;
+use chaos_tests::sim::key_services::FIRST_KEY_SERVICE_SEED;
+use chaos_tests::sim::plan::SimulationPlan;
 use serde_json::{Value, json};
 
 /// Asserts that the simulator finds no violation, and returns its last line of output.
@@ -45,4 +47,24 @@ fn one_seed_is_one_history() {
 #[test]
 fn the_power_of_a_machine_goes_in_the_middle_of_what_it_does_and_every_property_holds() {
     simulate(&["--power-cuts", "4"]);
+}
+
+#[test]
+fn a_run_with_failing_key_services_holds_every_property() {
+    // The run lasts until an intermediate expires, so take a small one whose last outage has short retry delays.
+    let is_quick = |plan: &SimulationPlan| {
+        let shape = &plan.shape;
+        (shape.servers, shape.agents, shape.workloads, shape.people) == (3, 2, 1, 0)
+            && shape.ca_ttl_seconds <= 56
+            && shape.chaos.as_secs() < 30
+            && !shape.hybrid
+            && shape.conditions.is_none()
+    };
+    let mut seeds = (FIRST_KEY_SERVICE_SEED..).step_by(4);
+    let seed = seeds
+        .find(|seed| is_quick(&SimulationPlan::from_seed(*seed)))
+        .unwrap();
+    let report = report(&["--seed", &seed.to_string()]);
+    let mut faults = report["coverage"].as_object().unwrap().keys();
+    assert!(faults.any(|kind| kind.contains("key")), "{report}");
 }

@@ -4,10 +4,13 @@
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
+    clippy::print_stderr,
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "tests"
 )]
+
+mod every_command;
 
 use std::path::Path;
 use std::process::{Command, Stdio};

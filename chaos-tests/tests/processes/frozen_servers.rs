@@ -9,25 +9,10 @@
 )]
 
 use chaos_tests::real_processes::cluster::WAIT_MAX;
-use chaos_tests::real_processes::dev::{DevCluster, send_signal};
+use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::Frozen;
 use chaos_tests::real_processes::remote_user::{RemoteUser, invitation_arguments};
 use chaos_tests::real_processes::wait;
-
-/// Stops a process until the value is dropped.
-pub struct Frozen(u32);
-
-impl Frozen {
-    pub fn new(pid: u32) -> Self {
-        send_signal(pid, "STOP");
-        Self(pid)
-    }
-}
-
-impl Drop for Frozen {
-    fn drop(&mut self) {
-        send_signal(self.0, "CONT");
-    }
-}
 
 #[test]
 fn local_and_remote_commands_skip_a_frozen_server_and_make_their_change_once() {

@@ -12,9 +12,7 @@
 
 mod agents;
 mod applying;
-mod approving;
 mod browsing;
-mod consistency;
 mod development;
 mod documents;
 mod edges;
@@ -23,13 +21,10 @@ mod evidence;
 mod exporting;
 mod formats;
 mod kubernetes;
-mod names;
 mod policies;
 mod reload;
 mod remote;
 mod removal;
-mod reporting;
-mod rotating;
 mod searching;
 mod settings;
 mod signing_in;
@@ -42,41 +37,13 @@ pub mod without_root;
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
-use std::process::{Command, Output, Stdio};
-use std::time::Duration;
+use std::process::{Command, Stdio};
 
 use chaos_tests::real_processes::daemon::Daemon;
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
 use chaos_tests::real_processes::machine::Machine;
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint, refused};
 use chaos_tests::real_processes::{binary, wait};
-
-/// Far more than anything here takes, also on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(90);
-
-pub fn code(output: &Output) -> i32 {
-    output.status.code().unwrap_or(-1)
-}
-
-pub fn complaint(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
-fn refused(dev: &DevCluster, arguments: &[&str], exit: i32, says: &str) {
-    let output = dev.run(arguments);
-    let complaint = complaint(&output);
-    let status = output.status;
-    assert_eq!(
-        status.code(),
-        Some(exit),
-        "{arguments:?}: {status}: {complaint}"
-    );
-    assert!(
-        output.stdout.is_empty(),
-        "{arguments:?} printed data although it failed"
-    );
-    assert!(complaint.contains(says), "{arguments:?}: {complaint}");
-}
 
 #[test]
 fn exec_runs_a_command_with_an_identity_and_ends_with_its_code() {
@@ -707,19 +674,4 @@ fn the_audit_stream_resumes_and_shows_every_rotation() {
         );
         (indices.len() >= all.len()).then_some(())
     });
-}
-
-/// Returns every regular file in a directory, with its contents.
-fn contents(folder: &Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
-    let mut all = Vec::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            all.extend(contents(&path));
-        } else if path.is_file() {
-            all.push((path.clone(), std::fs::read(path).unwrap()));
-        }
-    }
-    all.sort();
-    all
 }

@@ -10,10 +10,9 @@
 use std::time::Duration;
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::partners::finding;
 use chaos_tests::real_processes::wait;
 use serde_json::{Value, json};
-
-use crate::processes::federation::finding;
 
 /// Runs a command that must succeed, and returns its JSON output and its stderr.
 fn run(dev: &DevCluster, line: &str) -> (Value, String) {

@@ -23,12 +23,12 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use chaos_tests::real_processes::dev::send_signal;
+use chaos_tests::real_processes::operator::{code, complaint};
 use chaos_tests::real_processes::setup_folder::SetupFolder;
 use chaos_tests::real_processes::{binary, free_address, wait};
 use serde_json::Value;
 
 use crate::processes::operators::without_root;
-use crate::processes::operators::{code, complaint};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 

@@ -1,4 +1,4 @@
-//! Compatibility with the data and the servers of earlier releases. The slow tests upgrade clusters under load.
+//! Compatibility with the data of earlier releases. The slow tests upgrade clusters under load.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,8 +9,6 @@
     clippy::disallowed_types,
     reason = "tests"
 )]
-
-mod every_command;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{code, complaint, refused};
 use chaos_tests::real_processes::wait;
 use serde_json::Value;
-
-use super::{code, complaint, refused};
 
 #[test]
 fn files_are_applied_once_and_again_without_a_change() {

@@ -12,9 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use chaos_tests::real_processes::dev::send_signal;
+use chaos_tests::real_processes::operator::PATIENCE;
 use chaos_tests::real_processes::{binary, wait};
 
-use crate::processes::operators::{PATIENCE, without_root};
+use crate::processes::operators::without_root;
 
 /// Lines that are not run.
 const STOOD_IN: [&str; 6] = [

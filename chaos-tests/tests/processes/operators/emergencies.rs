@@ -4,13 +4,11 @@ use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{person, seconds_between};
 use chaos_tests::real_processes::remote_user::RemoteUser;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::testing::{CLIENT_ID, FakeIdentityProvider};
 use serde_json::{Value, json};
-
-use super::approving::person;
-use super::reporting::seconds_between;
 
 const REASON: &str = "nobody answers the pager";
 

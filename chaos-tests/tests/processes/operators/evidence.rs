@@ -1,10 +1,9 @@
 //! Evidence from a running cluster: `audit export` and `incident export`.
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{PATIENCE, complaint, refused};
 use chaos_tests::real_processes::wait;
 use sha2::{Digest as _, Sha256};
-
-use super::{PATIENCE, complaint};
 
 #[test]
 fn evidence_has_the_bundle_and_the_redacted_configuration_and_verifies_elsewhere() {
@@ -49,9 +48,9 @@ fn evidence_has_the_bundle_and_the_redacted_configuration_and_verifies_elsewhere
     assert!(verified.status.success(), "{}", complaint(&verified));
     let whole = std::fs::read(path("incident.tar")).unwrap();
     std::fs::write(path("changed.tar"), with_another_laptop(whole)).unwrap();
-    let refused = complaint(&verify("changed.tar"));
-    assert!(refused.contains("different record"), "{refused}");
-    super::refused(&dev, &["incident", "show", "2"], 3, "MM-3683");
+    let error = complaint(&verify("changed.tar"));
+    assert!(error.contains("different record"), "{error}");
+    refused(&dev, &["incident", "show", "2"], 3, "MM-3683");
 
     let detect = |rule: &str, exit: i32, says: &str| {
         std::fs::write(path("rule.yaml"), rule).unwrap();

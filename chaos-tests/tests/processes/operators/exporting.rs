@@ -5,9 +5,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
+use chaos_tests::real_processes::operator::{PATIENCE, complaint, refused};
 use chaos_tests::real_processes::wait;
-
-use super::{PATIENCE, complaint, refused};
 
 fn read(path: &Path) -> Option<String> {
     std::fs::read_to_string(path).ok()

@@ -2,9 +2,8 @@
 //! same.
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint};
 use serde_json::Value;
-
-use crate::processes::operators::{code, complaint};
 
 fn printed(dev: &DevCluster, command: &[&str], format: &str) -> String {
     let output = dev.run(&[command, &["-o", format]].concat());
@@ -138,14 +137,10 @@ fn the_end_of_the_log_is_as_long_as_asked() {
         .stdout(std::process::Stdio::piped())
         .spawn()
         .unwrap();
-    let status = chaos_tests::real_processes::wait::wait_until(
-        "a new leaf",
-        crate::processes::operators::PATIENCE,
-        || {
-            dev.json(&["token", "generate"]);
-            next.try_wait().unwrap()
-        },
-    );
+    let status = chaos_tests::real_processes::wait::wait_until("a new leaf", PATIENCE, || {
+        dev.json(&["token", "generate"]);
+        next.try_wait().unwrap()
+    });
     assert!(status.success());
     let shown = next.wait_with_output().unwrap().stdout;
     let shown: Value = serde_json::from_slice(&shown).unwrap();

@@ -7,9 +7,8 @@ use std::process::{Command, Output, Stdio};
 
 use chaos_tests::real_processes::binary;
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{code, complaint};
 use serde_json::{Value, json};
-
-use super::{code, complaint};
 
 const KUBECTL: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"

@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
+use chaos_tests::real_processes::operator::PATIENCE;
 use chaos_tests::real_processes::wait;
-
-use crate::processes::operators::PATIENCE;
 
 /// Sets the filter of log messages in a daemon's file, and tells the daemon.
 fn filter(directory: &Path, daemon: &str, pid: i32, key: &str, filter: &str) {

@@ -3,10 +3,9 @@
 use std::path::Path;
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{code, complaint};
 use chaos_tests::real_processes::remote_user::{RemoteUser, invitation_arguments};
 use serde_json::Value;
-
-use super::{code, complaint};
 
 /// An SVID for an identity with an entry marked admin, in files.
 fn admin(dev: &DevCluster, folder: &Path) -> String {

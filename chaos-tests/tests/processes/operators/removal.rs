@@ -1,9 +1,8 @@
 //! A server is taken out of the cluster, and another takes its place.
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{PATIENCE, code, refused};
 use chaos_tests::real_processes::wait;
-
-use crate::processes::operators::{PATIENCE, code, refused};
 
 /// Node ids of the servers that vote, as one of them says.
 fn voters(dev: &DevCluster) -> Vec<u64> {

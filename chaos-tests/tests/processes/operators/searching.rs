@@ -1,10 +1,9 @@
 //! Searches the audit log for the holders of an identity, and for an operator's actions.
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint};
 use chaos_tests::real_processes::wait;
 use serde_json::Value;
-
-use super::{PATIENCE, code, complaint};
 
 /// Returns the audit events that a search prints.
 fn listed(dev: &DevCluster, arguments: &[&str]) -> Vec<Value> {

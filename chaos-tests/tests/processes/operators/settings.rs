@@ -1,26 +1,13 @@
 //! The settings of a cluster: an operator changes them, the files of its servers do not.
 
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
 
 use chaos_tests::real_processes::daemon::Daemon;
-use chaos_tests::real_processes::{binary, wait};
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint, mintmark};
+use chaos_tests::real_processes::wait;
 use serde_json::{Value, json};
 
 use super::starting::{set, stopped};
-use crate::processes::operators::{PATIENCE, code, complaint};
-
-/// Runs a command against the first server of a directory, of which nothing else may run.
-pub fn mintmark(directory: &Path, arguments: &[&str]) -> Output {
-    let socket = directory.join("admin/server-1.sock");
-    Command::new(binary::mintmark_binary())
-        .args(arguments)
-        .args(["-o", "json"])
-        .env("MINTMARK_SERVER_SOCKET", socket)
-        .stdin(Stdio::null())
-        .output()
-        .unwrap()
-}
 
 /// What a command prints that must succeed.
 pub fn answer(directory: &Path, arguments: &[&str]) -> Value {

@@ -3,38 +3,12 @@
 use std::time::Duration;
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{ask, browse, code, complaint};
 use chaos_tests::real_processes::remote_user::{RemoteUser, invitation_arguments, log_in};
 use chaos_tests::real_processes::{free_address, wait};
 use mintmark_runtime::host::Host;
-use mintmark_runtime::http::web::WebClient;
 use mintmark_runtime::testing::{CLIENT_ID, FakeIdentityProvider, Rules};
 use serde_json::json;
-
-use super::{code, complaint};
-
-/// Opens an address as a browser does; returns the status, and where it leads.
-async fn ask(address: &str) -> (u16, Option<String>) {
-    let web = WebClient {
-        host: Host::os(),
-        timeout: Duration::from_secs(20),
-        response_bytes_max: 1 << 20,
-    };
-    let answer = web.get(&address.parse().unwrap()).await.unwrap();
-    let next = answer.headers().get("location");
-    let next = next.map(|next| next.to_str().unwrap().to_owned());
-    (answer.status().as_u16(), next)
-}
-
-/// Follows an address until no other is named; returns the last status.
-pub(super) async fn browse(address: &str) -> u16 {
-    let mut address = address.to_owned();
-    loop {
-        match ask(&address).await {
-            (_, Some(next)) => address = next,
-            (status, None) => return status,
-        }
-    }
-}
 
 /// A cluster that knows this provider, whose group `ops` sees everything.
 fn governed(issuer: &str) -> (DevCluster, RemoteUser) {

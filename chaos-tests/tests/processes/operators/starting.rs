@@ -7,9 +7,10 @@ use std::process::{Command, Output, Stdio};
 
 use chaos_tests::real_processes::daemon::Daemon;
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint, contents};
 use chaos_tests::real_processes::{binary, wait};
 
-use crate::processes::operators::{PATIENCE, code, complaint, contents, without_root};
+use crate::processes::operators::without_root;
 
 /// A stopped one-server cluster to do harm to.
 pub(super) fn stopped(trust_domain: &str) -> tempfile::TempDir {

@@ -3,9 +3,8 @@
 use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
 
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint};
 use chaos_tests::real_processes::{binary, wait};
-
-use crate::processes::operators::{PATIENCE, code, complaint};
 
 /// `mintmark dev` at a terminal of its own (script(1)), and whose temporary files are ours to see.
 struct Terminal {

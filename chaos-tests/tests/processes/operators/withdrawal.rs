@@ -5,10 +5,9 @@ use std::path::Path;
 use std::process::Output;
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint, refused};
 use chaos_tests::real_processes::wait;
 use serde_json::Value;
-
-use crate::processes::operators::{PATIENCE, code, complaint, refused};
 
 fn listed(dev: &DevCluster, id: &str) -> Value {
     let all = dev.json(&["authority", "list"]);

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use chaos_tests::real_processes::binary;
+use chaos_tests::real_processes::operator::{code, complaint};
 
 use super::refused;
-use crate::processes::operators::{code, complaint};
 
 fn mintmark(arguments: &[&str], file: &Path) -> Output {
     Command::new(binary::mintmark_binary())

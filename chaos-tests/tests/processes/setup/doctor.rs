@@ -4,11 +4,12 @@ use std::process::{Command, Stdio};
 
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
 use chaos_tests::real_processes::machine::Machine;
+use chaos_tests::real_processes::operator::{code, complaint};
 use chaos_tests::real_processes::{binary, wait};
 use serde_json::Value;
 
 use super::{PATIENCE, SetupFolder, refused, text};
-use crate::processes::operators::{code, complaint, without_root};
+use crate::processes::operators::without_root;
 
 /// Returns the findings for the daemons in a directory.
 pub fn findings(site: &SetupFolder, name: &str) -> Vec<Value> {

@@ -9,14 +9,13 @@ use std::process::{Child, Command, Stdio};
 use chaos_tests::real_processes::dev::send_signal;
 use chaos_tests::real_processes::fault::available_or_skip;
 use chaos_tests::real_processes::fault::clock::FakeClock;
-use chaos_tests::real_processes::free_address;
 use chaos_tests::real_processes::machine::Machine;
-use chaos_tests::real_processes::{binary, wait};
+use chaos_tests::real_processes::operator::{code, complaint};
+use chaos_tests::real_processes::{binary, free_address, wait};
 use serde_json::Value;
 
 use super::doctor::{finding, findings, follow};
 use super::{PATIENCE, SetupFolder, refused, text};
-use crate::processes::operators::{code, complaint};
 
 const SERVERS: [&str; 3] = ["a", "b", "c"];
 

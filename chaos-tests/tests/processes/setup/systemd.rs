@@ -7,8 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use chaos_tests::real_processes::binary;
-
-use crate::processes::operators::{code, complaint};
+use chaos_tests::real_processes::operator::{code, complaint};
 
 /// Creates the machine in `$1` with the binary `$2`, and sets up a server and an agent.
 const MACHINE: &str = r#"

@@ -4,17 +4,11 @@
 use std::process::Output;
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint, person, refused, words};
 use chaos_tests::real_processes::remote_user::RemoteUser;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::testing::{CLIENT_ID, FakeIdentityProvider};
 use serde_json::{Value, json};
-
-use super::approving::person;
-use super::{code, complaint, refused};
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 fn run(dev: &DevCluster, line: &str) -> Value {
     dev.json(&words(line))
@@ -354,7 +348,7 @@ fn changing_an_endpoint_needs_one_request(dev: &DevCluster, admin: &RemoteUser) 
 
 /// Waits until an approval request is open, and returns its ID.
 fn open_request(dev: &DevCluster) -> String {
-    chaos_tests::real_processes::wait::wait_until("a request", super::PATIENCE, || {
+    chaos_tests::real_processes::wait::wait_until("a request", PATIENCE, || {
         let requests = run(dev, "request list");
         requests[0]["id"].as_str().map(str::to_owned)
     })

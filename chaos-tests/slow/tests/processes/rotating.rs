@@ -6,10 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
+use chaos_tests::real_processes::operator::refused;
 use chaos_tests::real_processes::wait;
 use serde_json::Value;
-
-use crate::processes::operators::refused;
 
 /// Agents spread their part over ten seconds, and a new leader takes its time.
 const PATIENCE: Duration = Duration::from_secs(120);

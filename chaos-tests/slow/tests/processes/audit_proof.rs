@@ -1,14 +1,6 @@
 //! P7: the audit log of a real server, checked by an independent verifier: leaves, tree, signed
 //! checkpoints and inclusion proofs (`audit_proof/verify_log.py`, with PyPI `cryptography`).
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::disallowed_methods,
-    reason = "tests"
-)]
-
 use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;

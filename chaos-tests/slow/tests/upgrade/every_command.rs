@@ -203,7 +203,6 @@ fn every_command_is_sent_beside_release_0_4_and_then_rolled_back() {
 }
 
 #[test]
-#[ignore = "slow: `.ci/full` runs it"]
 fn every_command_is_sent_beside_release_0_3_and_then_rolled_back() {
     let Some(old) = release::third_release_binary() else {
         eprintln!("skipped: release 0.3 is not at hand; `.ci/full` builds it");
@@ -217,7 +216,6 @@ fn every_command_is_sent_beside_release_0_3_and_then_rolled_back() {
 }
 
 #[test]
-#[ignore = "slow: `.ci/full` runs it"]
 fn every_command_is_sent_beside_release_0_2_and_then_rolled_back() {
     let old = release::second_release_binary().expect("set BUILD_OLD_RELEASES=1");
     let kept_out = send_every_command_and_roll_back(old);

@@ -4,35 +4,12 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
 use chaos_tests::real_processes::dev::DevCluster;
-use chaos_tests::real_processes::remote_user::{RemoteUser, invitation_arguments, log_in};
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint, person};
+use chaos_tests::real_processes::remote_user::RemoteUser;
 use chaos_tests::real_processes::wait;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::testing::{CLIENT_ID, FakeIdentityProvider};
 use serde_json::json;
-
-use super::signing_in::browse;
-use super::{PATIENCE, code, complaint};
-
-/// A signed-in member of `group`.
-pub(super) fn person(
-    dev: &DevCluster,
-    provider: &FakeIdentityProvider,
-    name: &str,
-    group: &str,
-) -> RemoteUser {
-    let far = RemoteUser::create();
-    let line = invitation_arguments(dev, "prod");
-    far.json(&line.iter().map(String::as_str).collect::<Vec<_>>());
-    provider.behaviour().claims = json!({ "sub": name, "name": name, "groups": [group] });
-    let runtime = tokio::runtime::Handle::current();
-    let output = tokio::task::block_in_place(|| {
-        log_in(&far, &[], |address| {
-            assert_eq!(runtime.block_on(browse(&address)), 200);
-        })
-    });
-    assert_eq!(code(&output), 0, "{}", complaint(&output));
-    far
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_continues_when_somebody_else_has_approved_it() {

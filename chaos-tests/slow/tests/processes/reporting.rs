@@ -1,12 +1,10 @@
 //! Evidence for auditors: access reviews, incident deadlines, and reports that count both.
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::{PATIENCE, code, complaint, refused, seconds_between};
 use chaos_tests::real_processes::remote_user::RemoteUser;
 use chaos_tests::real_processes::wait::wait_until;
-use mintmark_identity::clock::Timestamp;
 use serde_json::{Value, json};
-
-use super::{PATIENCE, code, complaint, refused};
 
 /// Each framework, a part of its title, one of its incident controls, and one control that is out
 /// of scope.
@@ -18,12 +16,6 @@ const FRAMEWORKS: [[&str; 4]; 5] = [
     ["law-09-08", "law 09-08", "–", "Art. 12"],
 ];
 const HOUR: i64 = 3_600;
-
-/// The seconds from one printed time to another.
-pub(super) fn seconds_between(earlier: &Value, later: &Value) -> i64 {
-    let time = |text: &Value| text.as_str().unwrap().parse::<Timestamp>().unwrap();
-    time(later).unix_secs() - time(earlier).unix_secs()
-}
 
 #[test]
 fn reviews_and_incidents_are_counted_in_reports_that_verify_elsewhere() {

@@ -2,8 +2,7 @@
 //! that it cannot confirm reads, but can still be inspected and audited.
 
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
-
-use crate::processes::operators::{code, complaint, refused};
+use chaos_tests::real_processes::operator::{code, complaint, refused};
 
 /// Rounds of making an entry through one server and looking for it through the others.
 const ROUNDS: usize = 12;
