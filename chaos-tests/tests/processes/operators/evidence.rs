@@ -1,7 +1,8 @@
-//! Evidence from a running cluster: `audit export` and `incident export`.
+//! Evidence from a running cluster: reports, `audit export` and `incident export`.
 
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::operator::{PATIENCE, complaint, refused};
+use chaos_tests::real_processes::remote_user::RemoteUser;
 use chaos_tests::real_processes::wait;
 use sha2::{Digest as _, Sha256};
 
@@ -88,4 +89,25 @@ fn with_another_laptop(mut evidence: Vec<u8>) -> Vec<u8> {
     let place = find(&evidence, &before);
     evidence[place..place + after.len()].copy_from_slice(&after);
     evidence
+}
+
+#[test]
+fn a_report_verifies_without_the_cluster_unless_a_figure_is_changed() {
+    let dev = DevCluster::start(&[]);
+    for text in ["a laptop was stolen", "a drill"] {
+        dev.json(&["incident", "open", text]);
+    }
+    let output = dev.run(&["report", "gdpr", "--since", "1h", "-o", "json"]);
+    let text = String::from_utf8(output.stdout).unwrap();
+    let report: serde_json::Value = serde_json::from_str(&text).unwrap();
+
+    let auditor = RemoteUser::create();
+    let file = auditor.home().join("report");
+    let vkey = report["vkey"].as_str().unwrap();
+    let verify = ["report", "verify", file.to_str().unwrap(), "--vkey", vkey];
+    std::fs::write(&file, &text).unwrap();
+    assert_eq!(auditor.json(&verify)["report"], "gdpr");
+    let changed = text.replace("2 incidents opened", "0 incidents opened");
+    std::fs::write(&file, changed).unwrap();
+    auditor.run_refused(&verify, 8, &["does not match the hash"]);
 }
