@@ -126,7 +126,7 @@ struct Terminal {
 impl Terminal {
     fn open() -> Self {
         let temporary = tempfile::Builder::new().prefix("mm").tempdir().unwrap();
-        let built = temporary.path().join("target/release");
+        let built = temporary.path().join("target/debug");
         std::fs::create_dir_all(&built).unwrap();
         std::os::unix::fs::symlink(binary::mintmark_binary(), built.join("mintmark")).unwrap();
         Self {
@@ -212,7 +212,7 @@ fn follow(name: &str) -> Vec<(String, String)> {
     for line in all.filter(|line| !line.is_empty() && !STOOD_IN.contains(&line.as_str())) {
         if let Some(built) = line.strip_prefix(BUILT) {
             // Known by its place, because the search path is exported later.
-            let line = format!("./target/release/mintmark {built}");
+            let line = format!("./target/debug/mintmark {built}");
             if is_cluster(&format!("mintmark {built}")) {
                 first = Some(terminal.cluster(&line));
             } else {
@@ -280,7 +280,7 @@ fn every_line_that_is_stood_in_for_is_in_the_documents() {
 #[test]
 fn the_steps_on_the_screen_of_a_cluster_can_be_typed() {
     let mut terminal = Terminal::open();
-    terminal.types("export PATH=$PWD/target/release:$PATH");
+    terminal.types("export PATH=$PWD/target/debug:$PATH");
     let cluster = terminal.cluster("mintmark dev --servers 3");
     terminal.types(&cluster.export());
     let screen = cluster.screen();
