@@ -67,10 +67,11 @@ fn the_overview_summarizes_the_cluster_and_leads_to_agents_and_entries() {
         &ui,
         &link(
             &page_with(&ui, "panel?name=agents", "attested"),
-            "agents?state=connected",
+            "agents?state=active",
         ),
         "1 agent",
     );
+    page_with(&ui, "agents?state=offline", "0 agents");
     page_with(&ui, "agents?state=missing", "0 agents");
     let agent_link = link(&agents, "agent?id=");
     let agent = page_with(&ui, &agent_link, "Entries served");

@@ -7,6 +7,7 @@
 )]
 
 pub mod agent_presence;
+pub mod agent_status;
 pub mod browser;
 pub mod bundle;
 pub mod certificates;

@@ -1,6 +1,7 @@
 //! The agent list, the agent detail page, and the agent summary on the overview page.
 
 use maud::{Markup, html};
+use mintmark_cli_common::agent_status::AgentStatus;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_html::chart::share_bar;
@@ -23,22 +24,8 @@ use super::page_content::{Field, PageContent, Query, agent_url, page_url, short_
 
 /// Page size for the agent list and for an agent's entry list.
 const PAGE_SIZE: i32 = 50;
-/// Maximum number of missing agents listed in the overview.
-const MISSING_MAX: i32 = 3;
-const STATES: [(AgentState, &str, Tone); 5] = [
-    (AgentState::Connected, "connected", Tone::Good),
-    (AgentState::Missing, "missing", Tone::Warn),
-    (AgentState::Polling, "polling", Tone::Neutral),
-    (AgentState::Expired, "expired", Tone::Bad),
-    (AgentState::Banned, "banned", Tone::Neutral),
-];
-const STATE_NAMES: [&str; 5] = [
-    STATES[0].1,
-    STATES[1].1,
-    STATES[2].1,
-    STATES[3].1,
-    STATES[4].1,
-];
+/// Maximum number of offline agents listed in the overview.
+const OFFLINE_MAX: i32 = 3;
 
 pub const FIELDS: &[Field] = &[
     Field::text(
@@ -46,7 +33,7 @@ pub const FIELDS: &[Field] = &[
         "Filter",
         "Node name, host, agent ID, selector or version",
     ),
-    Field::choice("state", "State", &STATE_NAMES),
+    Field::choice("state", "State", &AgentStatus::NAMES),
 ];
 
 async fn find_agents(
@@ -63,25 +50,31 @@ async fn find_agents(
         .map_err(explain_old_server)
 }
 
-/// Returns the number of agents in each of [`STATES`].
-fn counts(found: &FindAgentsResponse) -> [u64; 5] {
+/// Returns the number of agents in one state, or in all states.
+fn count_agents(found: &FindAgentsResponse, only: Option<AgentStatus>) -> u64 {
     let counts = found.counts.unwrap_or_default();
-    [
-        counts.connected,
-        counts.missing,
-        counts.polling,
-        counts.expired,
-        counts.banned,
-    ]
+    let states = AgentStatus::ALL.into_iter();
+    states
+        .filter(|state| only.is_none_or(|only| only == *state))
+        .fold(0, |sum, state| sum.saturating_add(state.count_in(&counts)))
 }
 
-/// Warns that agents of unreachable servers count as missing.
+fn tone(state: AgentStatus) -> Tone {
+    match state {
+        AgentStatus::Active => Tone::Good,
+        AgentStatus::Offline => Tone::Warn,
+        AgentStatus::Expired => Tone::Bad,
+        AgentStatus::Banned => Tone::Neutral,
+    }
+}
+
+/// Warns that agents of unreachable servers count as offline.
 fn caveat(found: &FindAgentsResponse) -> String {
     match found.silent_servers.as_slice() {
         [] => String::new(),
         _ if found.counts.unwrap_or_default().missing == 0 => String::new(),
         servers => format!(
-            "Missing agents may be connected to {}, which did not respond.",
+            "Offline agents may be connected to {}, which did not respond.",
             servers.join(", ")
         ),
     }
@@ -89,30 +82,25 @@ fn caveat(found: &FindAgentsResponse) -> String {
 
 pub async fn render_summary(channel: &Channel, now: Timestamp) -> Result<Markup, Failure> {
     let request = FindAgentsRequest {
-        state: AgentState::Missing.into(),
-        page_size: MISSING_MAX,
-        ..FindAgentsRequest::default()
+        page_size: OFFLINE_MAX,
+        ..AgentStatus::Offline.to_request()
     };
     let found = find_agents(channel, Consistency::Local, request).await?;
-    let (counts, caveat) = (counts(&found), caveat(&found));
-    let shares: Vec<_> = counts
-        .into_iter()
-        .zip(STATES.map(|(.., tone)| tone))
-        .collect();
-    let total = counts.into_iter().fold(0, u64::saturating_add);
+    let shares = AgentStatus::ALL.map(|state| (count_agents(&found, Some(state)), tone(state)));
+    let (total, caveat) = (count_agents(&found, None), caveat(&found));
     Ok(html! {
         div.lead {
             p { span.figure { (format_number(total)) } " attested" }
             (share_bar(&shares))
             ul.states {
-                @for ((state, name, tone), number) in STATES.into_iter().zip(counts) {
-                    @if number > 0 || matches!(state, AgentState::Connected | AgentState::Missing) {
+                @for (state, (number, tone)) in AgentStatus::ALL.into_iter().zip(shares) {
+                    @if number > 0 || matches!(state, AgentStatus::Active | AgentStatus::Offline) {
                         li.between {
-                            a class=(tone.class()) href={ "agents?state=" (name) } { (name) }
+                            a class=(tone.class()) href={ "agents?state=" (state.name()) } { (state.name()) }
                             strong { (format_number(number)) }
                         }
                     }
-                    @if state == AgentState::Missing {
+                    @if state == AgentStatus::Offline {
                         @for sight in found.agents.iter().filter_map(|agent| agent.sight.as_ref()) {
                             li.between.named {
                                 a href=(agent_url(&sight.agent_id)) { bdi { (LengthLimit::Name.truncate(&agent_name(sight))) } }
@@ -134,23 +122,16 @@ pub async fn list_agents(
     channel: &Channel,
     query: &Query,
 ) -> Result<PageContent, Failure> {
-    let (text, state) = (query.get("text"), query.get("state"));
-    let selected = STATES.iter().position(|(_, name, _)| *name == state);
+    let (text, selected) = (query.get("text"), AgentStatus::parse(query.get("state")));
+    let state = selected.map_or("", AgentStatus::name);
     let request = FindAgentsRequest {
         text: text.to_owned(),
-        state: selected
-            .map_or(AgentState::Unspecified, |index| STATES[index].0)
-            .into(),
         page_size: PAGE_SIZE,
         page_token: query.get("page").to_owned(),
-        ..FindAgentsRequest::default()
+        ..selected.map(AgentStatus::to_request).unwrap_or_default()
     };
     let found = find_agents(channel, connection.consistency, request).await?;
-    let counts = counts(&found);
-    let total = selected.map_or_else(
-        || counts.into_iter().fold(0, u64::saturating_add),
-        |index| counts[index],
-    );
+    let total = count_agents(&found, selected);
     let token = found.next_page_token.as_str();
     let next = page_url(
         "agents",
@@ -176,15 +157,11 @@ pub async fn agent_table(
     text: &str,
     limit: i32,
 ) -> Result<Table, Failure> {
-    let state = STATES
-        .into_iter()
-        .find(|(_, name, _)| name.eq_ignore_ascii_case(text.trim()));
-    let (text, state) = state.map_or((text, AgentState::Unspecified), |(state, ..)| ("", state));
+    let state = AgentStatus::parse(text);
     let request = FindAgentsRequest {
-        text: text.to_owned(),
-        state: state.into(),
+        text: state.map_or(text, |_| "").to_owned(),
         page_size: limit,
-        ..FindAgentsRequest::default()
+        ..state.map(AgentStatus::to_request).unwrap_or_default()
     };
     let found = find_agents(channel, connection.consistency, request).await?;
     Ok(table("Agents", &found.agents))
@@ -333,9 +310,8 @@ pub fn last_seen(sight: &AgentSight) -> Cell {
 }
 
 fn state_badge(agent: &FoundAgent) -> Cell {
-    let known = STATES
-        .into_iter()
-        .find(|(state, ..)| *state == agent.state());
-    let (_, name, tone) = known.unwrap_or((AgentState::Unspecified, "unknown", Tone::Neutral));
-    Cell::badge(name, tone)
+    match AgentStatus::from_wire(agent.state()) {
+        Some(state) => Cell::badge(state.name(), tone(state)),
+        None => Cell::badge("unknown", Tone::Neutral),
+    }
 }

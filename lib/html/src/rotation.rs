@@ -23,7 +23,7 @@ const KINDS: [(AuthorityKind, &str); 3] = [
 ];
 /// The CSS class and the name of each phase of an authority's lifetime.
 const PHASES: [(&str, &str); 3] = [
-    ("standby", "Prepared"),
+    ("standby", "Published"),
     ("signing", "Signing"),
     ("trusted", "Verification only"),
 ];
@@ -131,7 +131,9 @@ fn next_step(group: &[&Authority], now: Timestamp) -> String {
         return "No active authority".to_owned();
     };
     let validity = authority_validity(active);
-    let has_successor = group.iter().any(|one| state_of(one, now).0 == "prepared");
+    let has_successor = group
+        .iter()
+        .any(|one| matches!(state_of(one, now).0, "prepared" | "published"));
     let (step, at) = match (has_successor, active.offline) {
         (true, _) => ("Rotation", activation_allowed_at(validity)),
         (false, true) => ("Import from the offline CA", import_due_at(active)),
@@ -154,6 +156,7 @@ fn state_of(authority: &Authority, now: Timestamp) -> (&'static str, Tone) {
         }
         AuthorityState::Active => ("active", Tone::Good),
         AuthorityState::Old => ("old", Tone::Neutral),
+        AuthorityState::Published => ("published", Tone::Neutral),
         _ => ("prepared", Tone::Neutral),
     }
 }

@@ -1086,6 +1086,9 @@ pub struct FindAgentsRequest {
     /// only this agent
     #[prost(string, tag = "5")]
     pub agent_id: ::prost::alloc::string::String,
+    /// also list polling agents, whatever the state
+    #[prost(bool, tag = "6")]
+    pub with_polling: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FoundAgent {

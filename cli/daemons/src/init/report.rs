@@ -163,7 +163,7 @@ impl InitReport<'_> {
     fn text(&self, document: &InitDocument) -> String {
         let mut text = format!(
             "The server of {} is ready at {}.\n\n\
-             fingerprint     {}\nconfiguration   {}\n",
+             join pin        {}\nconfiguration   {}\n",
             document.trust_domain, document.address, document.fingerprint, document.configuration
         );
         if let Some(pid) = document.pid {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_cli_common::agent_presence::{format_last_seen, format_node_names};
+use mintmark_cli_common::agent_status::AgentStatus;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
@@ -51,16 +52,21 @@ impl AttestedAgent {
         !self.wire.banned && expires > 0 && Timestamp::from_unix_secs(expires) < before
     }
 
+    pub fn status(&self, now: Timestamp) -> AgentStatus {
+        let expires = Timestamp::from_unix_secs(self.wire.x509svid_expires_at);
+        match (self.wire.banned, expires <= now) {
+            (true, _) => AgentStatus::Banned,
+            (false, true) => AgentStatus::Expired,
+            // SPIRE's agents poll, so they are disconnected most of the time.
+            (false, false) if self.sight.streams && !self.sight.connected => AgentStatus::Offline,
+            (false, false) => AgentStatus::Active,
+        }
+    }
+
     pub fn describe(&self, now: Timestamp) -> Record {
         let Self { id, wire, sight } = self;
         let expires = Timestamp::from_unix_secs(wire.x509svid_expires_at);
-        let state = match (wire.banned, expires <= now) {
-            (true, _) => "banned",
-            (false, true) => "expired",
-            // SPIRE's agents poll, so they are disconnected most of the time.
-            (false, false) if sight.streams && !sight.connected => "offline",
-            (false, false) => "active",
-        };
+        let state = self.status(now).name();
         let selectors = wire.selectors.iter();
         let selectors = Vec::from_iter(selectors.map(|s| format!("{}:{}", s.r#type, s.value)));
         record! {

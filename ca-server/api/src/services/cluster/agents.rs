@@ -68,11 +68,13 @@ pub(super) async fn find_agents(
 ) -> Result<wire::FindAgentsResponse, ApiError> {
     let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
     let now = guard.host.clock.now();
-    let (ids, states) = matching_agents(guard, caller, permit, request, now).await?;
+    let matches = matching_agents(guard, caller, permit, request, now).await?;
+    let ids = Vec::from_iter(matches.iter().map(|one| one.id.clone()));
     let (live, silent_servers) = live_presence(guard, &ids).await;
     let (mut counts, mut listed) = (wire::AgentCounts::default(), Vec::new());
-    for (id, state) in ids.iter().zip(states) {
-        let is_connected = live.get(id).is_some_and(|sight| sight.connected);
+    for one in &matches {
+        let state = one.state;
+        let is_connected = live.get(&one.id).is_some_and(|sight| sight.connected);
         let (state, count) = match state {
             AgentState::Banned => (state, &mut counts.banned),
             _ if is_connected => (AgentState::Connected, &mut counts.connected),
@@ -81,8 +83,10 @@ pub(super) async fn find_agents(
             _ => (state, &mut counts.missing),
         };
         *count += 1;
-        if *id > page.after && [state, AgentState::Unspecified].contains(&request.state()) {
-            listed.push((id, state));
+        let is_wanted = [state, AgentState::Unspecified].contains(&request.state())
+            || request.with_polling && state == AgentState::Polling;
+        if is_wanted && one.position > page.after {
+            listed.push((one, state));
         }
     }
     let has_next = listed.len() > page.size;
@@ -90,10 +94,10 @@ pub(super) async fn find_agents(
     let last = listed.last().filter(|_| has_next);
     let agents = guard.scan_step(caller, |state| {
         let view = permit.view(state);
-        let found = listed.iter().filter_map(|(name, state)| {
-            let id = SpiffeId::parse(name).ok()?;
+        let found = listed.iter().filter_map(|(one, state)| {
+            let id = SpiffeId::parse(&one.id).ok()?;
             let mut sight = recorded(&view, &id, now)?;
-            merge(&mut sight, live.get(*name));
+            merge(&mut sight, live.get(&one.id));
             Some(wire::FoundAgent {
                 node: view.agent(&id).map(listed_fields),
                 sight: Some(sight),
@@ -104,20 +108,30 @@ pub(super) async fn find_agents(
     });
     Ok(wire::FindAgentsResponse {
         agents: agents.await,
-        next_page_token: last.map(|(id, _)| (*id).clone()).unwrap_or_default(),
+        next_page_token: last
+            .map(|(one, _)| one.position.clone())
+            .unwrap_or_default(),
         counts: Some(counts),
         silent_servers,
     })
 }
 
-/// Returns the sorted IDs of the matching agents, each with the state to report if the agent is not connected.
+struct MatchingAgent {
+    /// The sort key and page token: the name that lists show, then the ID.
+    position: String,
+    id: String,
+    /// The state to report if the agent is not connected.
+    state: AgentState,
+}
+
+/// Returns the matching agents, sorted by name.
 async fn matching_agents(
     guard: &RequestGuard,
     caller: &Caller,
     permit: &Permit,
     request: &wire::FindAgentsRequest,
     now: Timestamp,
-) -> Result<(Vec<String>, Vec<AgentState>), ApiError> {
+) -> Result<Vec<MatchingAgent>, ApiError> {
     let mut words = parse_words(&request.text)?;
     let only = parse_agent_filter(&request.agent_id)?;
     let (mut found, mut after) = (Vec::new(), None);
@@ -129,20 +143,24 @@ async fn matching_agents(
                 None => view.next_agents(after.as_ref(), RECORDS_PER_SCAN_STEP),
             };
             for agent in agents {
-                let names = || match SpiffeId::parse(&agent.agent_id) {
-                    Ok(id) => view.node_ids(&id).collect(),
-                    Err(_) => Vec::new(),
+                let Ok(id) = SpiffeId::parse(&agent.agent_id) else {
+                    continue;
                 };
-                if words.match_agent(agent, names) {
-                    found.push((agent.agent_id.clone(), recorded_state(agent, now)));
+                if words.match_agent(agent, || view.node_ids(&id).collect()) {
+                    let name = view.node_ids(&id).next().unwrap_or(&id);
+                    found.push(MatchingAgent {
+                        position: format!("{} {id}", name.path()),
+                        id: agent.agent_id.clone(),
+                        state: recorded_state(agent, now),
+                    });
                 }
             }
             next
         };
         after = guard.scan_step(caller, step).await;
         if after.is_none() {
-            found.sort_unstable();
-            return Ok(found.into_iter().unzip());
+            found.sort_unstable_by(|one, other| one.position.cmp(&other.position));
+            return Ok(found);
         }
     }
 }
