@@ -97,3 +97,45 @@ fn the_overview_summarizes_the_cluster_and_leads_to_agents_and_entries() {
         assert_eq!(ui.fetch(path).code, 404, "{path}");
     }
 }
+
+#[test]
+fn lists_are_sorted_and_filtered_like_the_pages_of_the_console() {
+    let dev = DevCluster::start(&[]);
+    for (path, hint) in [
+        ("shop/web", "nginx"),
+        ("shop/api", "go"),
+        ("shopping", "nginx-2"),
+    ] {
+        dev.register(path, &["--hint", hint]);
+    }
+    let json = |line: &str| -> serde_json::Value {
+        let words = Vec::from_iter(line.split(' ').chain(["-o", "json"]));
+        let output = dev.command(&words).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        serde_json::from_slice(&output.stdout).unwrap()
+    };
+    for (flags, hints) in [
+        ("--scope /shop", &["go", "nginx"][..]),
+        ("--filter NGINX", &["nginx", "nginx-2"]),
+        ("--scope /shop --filter nginx", &["nginx"]),
+        ("--spiffe-id /shop/api", &["go"]),
+    ] {
+        let entries = json(&format!("entry list {flags}"));
+        let found = entries.as_array().unwrap().iter();
+        let found = Vec::from_iter(found.map(|one| one["hint"].as_str().unwrap()));
+        assert_eq!(found, hints, "{flags}");
+    }
+    assert_eq!(json("entry count --scope /shop")["count"], 2);
+
+    let agents = json("agent list --state active,banned");
+    let id = agents[0]["id"].as_str().unwrap();
+    let path = &id[id.find("/spire/").unwrap()..];
+    let short = format!("/spire/agent/join_token/…{}", &id[id.len() - 8..]);
+    for form in [path, &short] {
+        assert_eq!(json(&format!("agent show {form}"))["id"], id);
+        assert_eq!(json(&format!("agent list --filter {form}"))[0]["id"], id);
+    }
+    for flags in ["--state offline", "--filter no-such-node"] {
+        assert_eq!(json(&format!("agent list {flags}")), serde_json::json!([]));
+    }
+}

@@ -167,6 +167,9 @@ fn from_wire(item: wire::Expiring) -> ExpiringItem {
             "agent",
             "its workloads get no new SVIDs: the agent has not renewed its own SVID. Check that it is running",
         ),
+        "join-token" if name.ends_with("/spire/server") => {
+            ("join token", "no server can join the cluster with it")
+        }
         "join-token" => ("join token", "no node can join with it"),
         _ => ("other", ""),
     };

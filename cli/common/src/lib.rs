@@ -33,4 +33,5 @@ pub mod resource;
 pub mod selector_typos;
 pub mod short_ids;
 pub mod spiffe_id;
+pub mod summary;
 pub mod time_format;

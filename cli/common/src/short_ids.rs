@@ -6,6 +6,9 @@
 
 use mintmark_client::failure::{Exit, Failure};
 
+use crate::names::AGENT_PREFIX;
+use crate::summary::summarize;
+
 /// Number of digits shown.
 const SHORT_ID_DIGITS: usize = 8;
 /// Minimum number of digits in a partial ID.
@@ -29,6 +32,12 @@ pub fn shorten_ids(text: &str) -> String {
         }
     });
     parts.collect()
+}
+
+/// Turns text that was copied from a table into words that occur in the full IDs.
+pub fn to_search_words(text: &str) -> String {
+    let text = text.strip_prefix(AGENT_PREFIX).unwrap_or(text);
+    text.replace(ELLIPSIS, " ")
 }
 
 /// Returns true if the ID looks generated rather than user-chosen.
@@ -71,7 +80,7 @@ pub fn resolve_unique_id(input: &str, candidates: &[&str]) -> Result<String, Fai
         several => {
             let what = format!("`{input}` is ambiguous: it matches {} IDs", several.len());
             Err(Failure::new("MM-3210", Exit::Usage, what)
-                .with_reason(several.join("\n"))
+                .with_reason(summarize(several, "\n"))
                 .with_next_step("specify the full ID"))
         }
     }

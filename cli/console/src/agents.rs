@@ -145,7 +145,7 @@ pub async fn list_agents(
         summary: caveat(&found),
         tables: vec![table("", &found.agents)],
         links: Vec::from_iter((!token.is_empty()).then_some(("Next page", next))),
-        command: connection.command(&["agent", "list"]),
+        command: connection.list_command("agent", &[["--state", state], ["--filter", text]]),
         ..PageContent::default()
     })
 }

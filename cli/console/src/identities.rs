@@ -7,12 +7,14 @@ use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_html::components::Tone;
 use mintmark_html::table::{Cell, Table};
-use mintmark_html::text::count;
+use mintmark_html::text::{count, format_number};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
+use mintmark_proto::spire::entry::CountEntriesRequest;
+use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_verifier::search::search_leaves;
 use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
@@ -70,19 +72,19 @@ pub async fn find_identities(
     let token = found.next_page_token.as_str();
     let next = page_url("identities", &[("text", text), ("page", token)]);
     let empty_message = "No registration entry visible to you matches all search terms.";
+    let mut client = EntryClient::new(channel.clone());
+    let request = connection
+        .consistency
+        .to_request(CountEntriesRequest::default());
+    let total = client.count_entries(request).await.ok().map(|response| {
+        let total = format_number(u64::from(response.into_inner().count.unsigned_abs()));
+        Cell::badge(format!("{total} in total"), Tone::Neutral)
+    });
     Ok(PageContent {
+        badge: total,
         tables: vec![entry_table("", &found.entries, empty_message)],
         links: Vec::from_iter((!token.is_empty()).then_some(("Next page", next))),
-        command: match text.is_empty() {
-            true => connection.command(&["entry", "list"]),
-            false => {
-                let words = text
-                    .split_whitespace()
-                    .map(|word| format!(" | grep -i -- {}", mintmark_client::shell::quote(word)));
-                let list = connection.command(&["entry", "list", "-o", "wide"]);
-                list + &words.collect::<String>()
-            }
-        },
+        command: connection.list_command("entry", &[["--filter", text]]),
         ..PageContent::default()
     })
 }

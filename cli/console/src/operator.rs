@@ -117,6 +117,14 @@ impl OperatorConnection {
             .collect();
         arguments.join(" ")
     }
+
+    /// Formats the `list` command of a resource, with those flags that have a value.
+    pub fn list_command(&self, resource: &str, flags: &[[&str; 2]]) -> String {
+        let given = flags.iter().filter(|[_, value]| !value.is_empty());
+        let mut arguments = vec![resource, "list"];
+        arguments.extend(given.flatten().copied());
+        self.command(&arguments)
+    }
 }
 
 /// The current operator and the cluster they are viewing.

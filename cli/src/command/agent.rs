@@ -1,11 +1,11 @@
 //! `mintmark agent`: runs an agent and manages attested nodes.
 
 mod attested;
+mod listing;
 mod lookup;
 mod prune;
 
 use clap::Subcommand;
-use mintmark_cli_common::agent_presence::DuplicateNodeName;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
@@ -13,14 +13,13 @@ use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::Failure;
-use mintmark_client::notice::print_note;
 #[cfg(feature = "daemons")]
 use mintmark_daemon_commands::{agent_init, daemon};
 use mintmark_proto::mintmark::node::v1::{ReadmitInstanceRequest, nodes_client::NodesClient};
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 
-use self::attested::{AttestedAgent, list, with_sights};
+use self::attested::{AttestedAgent, with_sights};
 pub use self::lookup::find_agent;
 use self::prune::PruneArgs;
 
@@ -46,15 +45,16 @@ Example:
     /// Set up an agent on this machine.
     #[cfg(not(feature = "daemons"))]
     Init(crate::without_daemons::DaemonCommand),
-    /// List attested nodes.
+    /// List attested nodes, sorted by name.
     #[command(after_help = "\
 An agent is offline if its SVID is valid but it is connected to no server. SPIRE agents poll the servers, so they are listed
 as active until their SVID expires.
 
 Examples:
   mintmark agent list
-  mintmark agent list -o wide")]
-    List(ConsistencyArgs),
+  mintmark agent list --state offline
+  mintmark agent list --filter web -o wide")]
+    List(listing::ListArgs),
     /// Show an attested node.
     #[command(
         after_help = "Example:\n  mintmark agent show spiffe://example.org/spire/agent/join_token/…"
@@ -125,14 +125,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
         AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     match command {
         AgentCommand::Run(_) | AgentCommand::Init(_) => Ok(()),
-        AgentCommand::List(freshness) => {
-            let agents = list(&mut client, freshness.consistency, None).await?;
-            let agents = with_sights(agents, &channel).await;
-            let records = agents.iter().map(|agent| agent.describe(context.now()));
-            context.output.print_records(records, "agents")?;
-            warn_about_duplicate_names(&agents);
-            Ok(())
-        }
+        AgentCommand::List(args) => listing::run(&channel, &args, context).await,
         AgentCommand::Show { id, freshness } => {
             let asked = wire::GetAgentRequest {
                 id: Some(find_agent(&channel, &id).await?),
@@ -178,16 +171,5 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
                 .print_record(&record! { "readmitted": instance => label("readmitted") })
         }
         AgentCommand::Prune(args) => prune::run(&channel, &args, context).await,
-    }
-}
-
-/// Warns about nodes that joined with the same name. Banned agents are ignored, since they receive no SVIDs.
-fn warn_about_duplicate_names(agents: &[AttestedAgent]) {
-    let admitted = agents.iter().filter(|agent| !agent.wire.banned);
-    for shared in DuplicateNodeName::find_among(admitted.map(|agent| &agent.sight)) {
-        let (what, fix) = (shared.problem_description(), shared.fix());
-        print_note(&format!(
-            "\nwarning: {what}, and all of them get the identities of entries with this parent\nnext: {fix}"
-        ));
     }
 }

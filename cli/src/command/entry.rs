@@ -4,6 +4,7 @@ pub mod advice;
 pub mod apply;
 pub mod dry_run;
 pub mod export;
+mod filter;
 pub mod lifetimes;
 pub mod local_selectors;
 pub mod parents;
@@ -16,7 +17,6 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
-use mintmark_cli_common::federation::warn_about_foreign_ids;
 use mintmark_cli_common::join_token::is_join_token_alias;
 use mintmark_cli_common::names::{Names, Subject};
 use mintmark_cli_common::output::OutputFormat;
@@ -24,6 +24,7 @@ use mintmark_cli_common::record;
 use mintmark_cli_common::resource;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_cli_common::summary::summarize;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Exit, Failure};
@@ -39,6 +40,7 @@ pub use mintmark_cli_common::entries::{changes, document, field_formats, syntax_
 
 use self::document::{EntryDocument, SelectorDocument};
 use self::field_formats::ExpiryArg;
+use self::filter::FilterArgs;
 use self::requests::BatchOutcomes;
 
 /// Subcommands of `mintmark entry`.
@@ -71,10 +73,11 @@ Example:
         #[command(flatten)]
         freshness: ConsistencyArgs,
     },
-    /// List entries.
+    /// List entries, sorted by SPIFFE ID.
     #[command(after_help = "\
 Examples:
   mintmark entry list
+  mintmark entry list --scope /prod/payments --filter nginx
   mintmark entry list --selector unix:uid:1000 -o wide
   mintmark entry list --spiffe-id spiffe://example.org/web -o json
   mintmark entry list --consistency local         read this server's state, even without a quorum")]
@@ -199,35 +202,10 @@ pub struct UpdateArgs {
     file: Option<PathBuf>,
 }
 
-/// Flags that filter entries.
-#[derive(Debug, Args)]
-pub struct FilterArgs {
-    /// Filter by SPIFFE ID.
-    #[arg(long)]
-    spiffe_id: Option<String>,
-    /// Filter by parent: its SPIFFE ID, /PATH or agent:NAME.
-    #[arg(long)]
-    parent_id: Option<String>,
-    /// Filter by selector. Repeat to require several.
-    #[arg(long = "selector", value_name = "KIND:VALUE")]
-    selectors: Vec<String>,
-    /// Filter by hint.
-    #[arg(long)]
-    hint: Option<String>,
-    /// Include only downstream entries.
-    #[arg(long)]
-    downstream: bool,
-    #[command(flatten)]
-    consistency: ConsistencyArgs,
-}
-
 pub async fn run(mut command: EntryCommand, context: &Context) -> Result<(), Failure> {
     let parent = match &mut command {
         EntryCommand::Create(CreateArgs { fields, .. })
         | EntryCommand::Update(UpdateArgs { fields, .. }) => fields.parent_id.as_mut(),
-        EntryCommand::List(filter) | EntryCommand::Export(filter) | EntryCommand::Count(filter) => {
-            filter.parent_id.as_mut()
-        }
         _ => None,
     };
     if let Some(parent) = parent {
@@ -242,13 +220,9 @@ pub async fn run(mut command: EntryCommand, context: &Context) -> Result<(), Fai
     let mut client =
         EntryClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     if let EntryCommand::List(filter) | EntryCommand::Export(filter) | EntryCommand::Count(filter) =
-        &command
+        &mut command
     {
-        warn_about_foreign_ids(
-            channel,
-            &[filter.spiffe_id.as_deref(), filter.parent_id.as_deref()],
-        )
-        .await;
+        filter.resolve(&channel, context).await?;
     }
     match command {
         EntryCommand::Create(args) => create(&mut client, new, args.file.as_deref(), context).await,
@@ -258,7 +232,8 @@ pub async fn run(mut command: EntryCommand, context: &Context) -> Result<(), Fai
             resource::print_one(entry.describe(), context).await
         }
         EntryCommand::List(filter) => {
-            let entries = list(&mut client, &filter).await?;
+            let mut entries = filter.list(&channel).await?;
+            entries.sort_by(|one, other| one.spiffe_id.cmp(&other.spiffe_id));
             // Records are built one at a time, because there may be 100,000 entries.
             let mut names = Names::default();
             let parents = entries
@@ -275,11 +250,16 @@ pub async fn run(mut command: EntryCommand, context: &Context) -> Result<(), Fai
         EntryCommand::Apply(args) => apply::run(&mut client, &args, context).await,
         EntryCommand::Diff(wanted) => apply::diff(&mut client, &wanted, context).await,
         EntryCommand::Export(filter) => {
-            let entries = list(&mut client, &filter).await?;
+            let entries = filter.list(&channel).await?;
             export::print_entries(entries, context.output)
         }
         EntryCommand::Delete { ids } => delete(&mut client, ids, context).await,
-        EntryCommand::Count(filter) => count(&mut client, &filter, context).await,
+        EntryCommand::Count(filter) => {
+            let count = filter.count(&channel).await?;
+            context
+                .output
+                .print_record(&record! { "count": count => label("entries") })
+        }
     }
 }
 
@@ -411,7 +391,7 @@ fn several_entries(spiffe_id: &str, entries: &[EntryDocument]) -> Failure {
     let described: Vec<String> = described.collect();
     let what = format!("{} entries have the SPIFFE ID {spiffe_id}", described.len());
     Failure::new("MM-3210", Exit::Usage, what)
-        .with_reason(described.join("\n"))
+        .with_reason(summarize(&described, "\n"))
         .with_next_step("specify the entry ID instead")
 }
 
@@ -429,14 +409,6 @@ async fn get(
         .send_request(operation, asked, |asked| client.get_entry(asked))
         .await?;
     Ok(EntryDocument::from_wire(&entry))
-}
-
-/// Lists all entries that match the filter.
-async fn list(
-    client: &mut EntryClient<Channel>,
-    filter: &FilterArgs,
-) -> Result<Vec<EntryDocument>, Failure> {
-    requests::list(client, filter.to_list()?, filter.consistency.consistency).await
 }
 
 async fn delete(
@@ -472,23 +444,6 @@ async fn delete(
             "if no entry needs the node, delete its alias separately: mintmark entry delete {first}"
         ));
     failure.and(Err(refused))
-}
-
-async fn count(
-    client: &mut EntryClient<Channel>,
-    filter: &FilterArgs,
-    context: &Context,
-) -> Result<(), Failure> {
-    let asked = wire::CountEntriesRequest {
-        filter: Some(filter.to_count()?),
-    };
-    let consistency = filter.consistency.consistency;
-    let response = consistency
-        .send_request("count entries", asked, |asked| client.count_entries(asked))
-        .await?;
-    context
-        .output
-        .print_record(&record! { "count": response.count => label("entries") })
 }
 
 impl CreateArgs {
@@ -585,51 +540,6 @@ impl FieldArgs {
         entry.admin = self.admin.unwrap_or(entry.admin);
         entry.downstream = self.downstream.unwrap_or(entry.downstream);
         entry.store_svid = self.store_svid.unwrap_or(entry.store_svid);
-    }
-}
-
-impl FilterArgs {
-    fn selector_match(&self) -> Result<Option<types::SelectorMatch>, Failure> {
-        if self.selectors.is_empty() {
-            return Ok(None);
-        }
-        let texts = self.selectors.iter().cloned();
-        let selectors = texts.map(|text| SelectorDocument::Text(text).to_wire());
-        Ok(Some(types::SelectorMatch {
-            selectors: selectors.collect::<Result<_, _>>()?,
-            r#match: types::selector_match::MatchBehavior::MatchSuperset.into(),
-        }))
-    }
-
-    fn to_list(&self) -> Result<wire::list_entries_request::Filter, Failure> {
-        Ok(wire::list_entries_request::Filter {
-            by_spiffe_id: self
-                .spiffe_id
-                .as_deref()
-                .map(|id| spiffe_id_to_wire("--spiffe-id", id))
-                .transpose()?,
-            by_parent_id: self
-                .parent_id
-                .as_deref()
-                .map(|id| spiffe_id_to_wire("--parent-id", id))
-                .transpose()?,
-            by_selectors: self.selector_match()?,
-            by_federates_with: None,
-            by_hint: self.hint.clone(),
-            by_downstream: self.downstream.then_some(true),
-        })
-    }
-
-    fn to_count(&self) -> Result<wire::count_entries_request::Filter, Failure> {
-        let list = self.to_list()?;
-        Ok(wire::count_entries_request::Filter {
-            by_spiffe_id: list.by_spiffe_id,
-            by_parent_id: list.by_parent_id,
-            by_selectors: list.by_selectors,
-            by_federates_with: None,
-            by_hint: list.by_hint,
-            by_downstream: list.by_downstream,
-        })
     }
 }
 

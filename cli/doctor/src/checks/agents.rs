@@ -11,6 +11,7 @@ use mintmark_cli_common::agent_presence::{
 };
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
+use mintmark_cli_common::summary::summarize;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
 use mintmark_identity::clock::Timestamp;
@@ -57,7 +58,7 @@ pub async fn findings(
             .iter()
             .map(DuplicateNodeName::problem_description)
             .collect();
-        Finding::new("agent-names", Severity::Warning, all.join(", "))
+        Finding::new("agent-names", Severity::Warning, summarize(&all, ", "))
             .with_reason(
                 "each of them receives the identities of all entries whose parent is this name",
             )

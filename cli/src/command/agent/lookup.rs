@@ -3,6 +3,7 @@
 //! A name resolves to the agent that currently uses it. Banned agents are considered only if no other agent matches.
 
 use mintmark_cli_common::agent_presence::strip_trust_domain;
+use mintmark_cli_common::names::AGENT_PREFIX;
 use mintmark_cli_common::short_ids::{
     is_long, is_partial_id, matches_partial_id, resolve_unique_id,
 };
@@ -21,15 +22,23 @@ const AGENT_PATH_PREFIX: &str = "/spire/agent/";
 /// Resolves user input to the SPIFFE ID of an agent.
 pub async fn find_agent(channel: &Channel, id_or_name: &str) -> Result<types::Spiffeid, Failure> {
     let what = "the agent";
-    if id_or_name.contains(AGENT_PATH_PREFIX) && !id_or_name.contains('…') {
+    let id_or_name = id_or_name.strip_prefix(AGENT_PREFIX).unwrap_or(id_or_name);
+    let is_path = id_or_name.starts_with('/');
+    if id_or_name.contains(AGENT_PATH_PREFIX) && !is_path && !id_or_name.contains('…') {
         return spiffe_id_to_wire(what, id_or_name);
     }
     let mut client =
         AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let agents = list(&mut client, Consistency::Linearizable, None).await?;
     let mut found: Vec<&str> = Vec::new();
-    if is_partial_id(id_or_name) {
-        let ids = agents.iter().map(|agent| &*agent.id);
+    let ids = agents.iter().map(|agent| &*agent.id);
+    if let Some(path) = id_or_name.strip_prefix('/') {
+        let is_short = path.contains('…');
+        found.extend(ids.filter(|id| {
+            let own = strip_trust_domain(id);
+            own == path || is_short && matches_partial_id(own, path)
+        }));
+    } else if is_partial_id(id_or_name) {
         found.extend(ids.filter(|id| matches_partial_id(id, id_or_name)));
     }
     if !found.is_empty() {
