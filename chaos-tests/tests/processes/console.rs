@@ -73,6 +73,9 @@ fn the_overview_summarizes_the_cluster_and_leads_to_agents_and_entries() {
     );
     page_with(&ui, "agents?state=offline", "0 agents");
     page_with(&ui, "agents?state=missing", "0 agents");
+    let shared = UiPage::open(dev.command(&["ui", "agents?state=offline"]));
+    let first_page = page_with(&shared, "", "0 agents");
+    assert!(first_page.contains("mintmark ui 'agents?state=offline'"));
     let agent_link = link(&agents, "agent?id=");
     let agent = page_with(&ui, &agent_link, "Entries served");
     let entry_link = link(&agent, &format!("entry?id={entry}"));

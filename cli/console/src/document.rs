@@ -22,6 +22,8 @@ pub struct Page<'a> {
     pub operator: &'a Operator,
     pub answer: &'a Result<PageContent, Failure>,
     pub now: Timestamp,
+    /// Opens this page in another operator's console.
+    pub share_command: Option<String>,
 }
 
 impl Page<'_> {
@@ -139,6 +141,9 @@ impl Page<'_> {
             @if !content.command.is_empty() {
                 p.command { "Equivalent command: " code { (content.command) } }
             }
+            @if let Some(command) = &self.share_command {
+                p.command { "Share this page: " code { (command) } }
+            }
         }
     }
 }
@@ -189,6 +194,7 @@ mod tests {
             operator: &Operator::default(),
             answer: &answer,
             now: Timestamp::from_unix_secs(0),
+            share_command: Some(text.to_owned()),
         };
         page.render()
     }

@@ -24,6 +24,7 @@ mod navigation;
 mod operator;
 mod overview;
 mod page_content;
+mod page_link;
 mod pod;
 mod reasons;
 mod routes;
@@ -32,4 +33,5 @@ mod view;
 
 pub use access::UiAuthenticator;
 pub use operator::OperatorConnection;
+pub use page_link::PageLink;
 pub use routes::console_router;

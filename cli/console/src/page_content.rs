@@ -14,6 +14,22 @@ use serde::Deserialize;
 pub struct Query(BTreeMap<String, String>);
 
 impl Query {
+    pub fn decode(text: &str) -> Self {
+        Self(
+            form_urlencoded::parse(text.as_bytes())
+                .into_owned()
+                .collect(),
+        )
+    }
+
+    /// Encodes the parameters that have a value.
+    pub fn encode(&self) -> String {
+        let given = self.0.iter().filter(|(_, value)| !value.is_empty());
+        form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(given)
+            .finish()
+    }
+
     /// Returns a parameter, or an empty string if it is absent.
     pub fn get(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)

@@ -19,6 +19,7 @@ use super::document::{Page, render_access_denied};
 use super::leaf::leaf_proof;
 use super::operator::{Operator, OperatorConnection};
 use super::page_content::Query;
+use super::page_link::PageLink;
 use super::view::View;
 
 const STYLE: &str = include_str!("page.css");
@@ -30,12 +31,22 @@ const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; conn
 struct UiState {
     access: UiAuthenticator,
     connection: OperatorConnection,
+    /// Where the login URL leads.
+    first_page: PageLink,
 }
 
 type SharedPageState = State<Arc<UiState>>;
 
-pub fn console_router(access: UiAuthenticator, connection: OperatorConnection) -> Router {
-    let state = Arc::new(UiState { access, connection });
+pub fn console_router(
+    access: UiAuthenticator,
+    connection: OperatorConnection,
+    first_page: PageLink,
+) -> Router {
+    let state = Arc::new(UiState {
+        access,
+        connection,
+        first_page,
+    });
     let secret_path_prefix = state.access.secret_path_prefix();
     let at = |page: &str| format!("{secret_path_prefix}/{page}");
     let style = [(header::CONTENT_TYPE, "text/css; charset=utf-8")];
@@ -66,14 +77,14 @@ async fn authenticate(State(page): SharedPageState, request: Request, next: Next
     } else if page.access.has_valid_cookie(headers) {
         next.run(request).await
     } else {
-        exchange_key_for_cookie(&page.access, &request)
+        exchange_key_for_cookie(&page, &request)
     };
     let policy = [(header::CONTENT_SECURITY_POLICY, CSP)];
     (SECURITY_HEADERS, policy, response).into_response()
 }
 
-fn exchange_key_for_cookie(access: &UiAuthenticator, request: &Request) -> Response {
-    let uri = request.uri();
+fn exchange_key_for_cookie(state: &UiState, request: &Request) -> Response {
+    let (access, uri) = (&state.access, request.uri());
     let key = uri.query().filter(|_| uri.path() == "/");
     let key = key.and_then(|query| query.strip_prefix("key="));
     let is_get = request.method() == http::Method::GET;
@@ -82,7 +93,7 @@ fn exchange_key_for_cookie(access: &UiAuthenticator, request: &Request) -> Respo
         .and_then(|key| access.exchange_key_for_cookie(key));
     match cookie {
         Some(cookie) => {
-            let place = format!("{}/", access.secret_path_prefix());
+            let place = format!("{}/{}", access.secret_path_prefix(), state.first_page);
             let headers = [(header::LOCATION, place), (header::SET_COOKIE, cookie)];
             (StatusCode::SEE_OTHER, headers).into_response()
         }
@@ -98,7 +109,7 @@ async fn show_home(
     State(page): SharedPageState,
     extract::Query(query): extract::Query<Query>,
 ) -> Response {
-    respond(&page.connection, View::Overview, &query).await
+    respond(&page.connection, View::Overview, "", &query).await
 }
 
 async fn show_page(
@@ -107,7 +118,7 @@ async fn show_page(
     extract::Query(query): extract::Query<Query>,
 ) -> Response {
     match View::find(&name, &query) {
-        Some(view) => respond(&page.connection, view, &query).await,
+        Some(view) => respond(&page.connection, view, &name, &query).await,
         None => missing_page(),
     }
 }
@@ -136,7 +147,12 @@ async fn save_proof(
 }
 
 /// Queries the cluster and renders the result or the error.
-async fn respond(connection: &OperatorConnection, view: View, query: &Query) -> Response {
+async fn respond(
+    connection: &OperatorConnection,
+    view: View,
+    path: &str,
+    query: &Query,
+) -> Response {
     let both = Box::pin(async {
         let channel = connection.open().await?;
         let operator = Operator::look_up(connection, &channel).await?;
@@ -154,7 +170,9 @@ async fn respond(connection: &OperatorConnection, view: View, query: &Query) -> 
     if status.is_server_error() {
         connection.reset_channel().await;
     }
+    let link = PageLink::new(path, query).to_string();
     let page = Page {
+        share_command: (!path.is_empty()).then(|| connection.command(&["ui", &link])),
         view,
         query,
         operator: &operator,

@@ -7,7 +7,7 @@ use mintmark_cli_common::record;
 use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
-use mintmark_console::{OperatorConnection, UiAuthenticator, console_router};
+use mintmark_console::{OperatorConnection, PageLink, UiAuthenticator, console_router};
 use mintmark_runtime::drain::drain;
 use mintmark_runtime::http::HttpServer;
 use mintmark_runtime::network::Address;
@@ -23,9 +23,12 @@ run `mintmark ui --port 8500` on that host, and open the URL locally.
 
 Examples:
   mintmark ui
+  mintmark ui 'agents?state=offline'
   mintmark ui --context prod
   mintmark ui --no-browser --port 8500")]
 pub struct UiArgs {
+    /// Page to open, as shown after "Share this page" (default: the overview).
+    page: Option<PageLink>,
     /// Local port to listen on (default: any free port).
     #[arg(
         long,
@@ -65,7 +68,11 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
         true => "Opening the console in your browser. Press Ctrl-C to stop it.",
         false => "Open this URL in a browser on this machine. Press Ctrl-C to stop the console.",
     });
-    let server = HttpServer::new(console_router(access, connection));
+    let server = HttpServer::new(console_router(
+        access,
+        connection,
+        args.page.unwrap_or_default(),
+    ));
     let (tasks, (_running, watch)) = (Tasks::new(), drain());
     server.serve(listener, &tasks, watch).await;
     Ok(())
