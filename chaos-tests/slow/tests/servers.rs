@@ -14,13 +14,13 @@
 mod audit;
 mod load;
 mod requests;
-mod site;
+pub(crate) mod site;
 
 use std::path::Path;
 use std::process::Command;
 
 use load::Client;
-use site::{Site, guide, installed, port, spawn};
+use site::{Site, configure_nginx, guide, installed, port, spawn};
 
 #[test]
 fn nginx_takes_new_certificates_without_refusing_a_connection() {
@@ -28,19 +28,7 @@ fn nginx_takes_new_certificates_without_refusing_a_connection() {
     let site = Site::new();
     let port = port();
     let directory = site.path("nginx");
-    std::fs::create_dir_all(&directory).unwrap();
-    let server = guide(
-        "server {",
-        &[("/etc/nginx/tls", &site.text("server")), ("8443", &port)],
-    );
-    let here = directory.display();
-    let config = directory.join("nginx.conf");
-    let text = format!(
-        "daemon off; pid {here}/pid; error_log {here}/error.log;\nevents {{}}\nhttp {{\naccess_log off;\n\
-         client_body_temp_path {here}/a; proxy_temp_path {here}/b; fastcgi_temp_path {here}/c;\n\
-         uwsgi_temp_path {here}/d; scgi_temp_path {here}/e;\n{server}\n}}\n"
-    );
-    std::fs::write(&config, text).unwrap();
+    let config = configure_nginx(&directory, &site.text("server"), &port);
     let reload = format!("{} -s reload -c {}", nginx.display(), config.display());
     let _export = site.export("server", "web", &["--on-renew", &reload]);
     let mut command = Command::new(&nginx);

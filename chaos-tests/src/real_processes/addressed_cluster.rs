@@ -80,17 +80,30 @@ pub(super) fn create_directory_with(binary: &Path, servers: &[ServerAddresses]) 
 /// When the cluster does not come to stand.
 pub fn start_cluster(cluster: &mut DaemonCluster, servers: &[PlannedServer], x509_ttl: &str) {
     let first = &servers[0];
+    let sections = format!("[ttl]\nx509_svid = \"{x509_ttl}\"\n[settings]\ndevelopment = true");
     for server in servers {
-        let join = (server.name != first.name).then(|| invite(cluster, first));
-        let text = server_file(cluster.directory(), server, x509_ttl, join.as_ref());
-        write_config(cluster, &server.name, &text);
+        configure_server(cluster, server, first, &sections, &[]);
         join_server(cluster, &server.name);
     }
     start_agent(cluster);
 }
 
+/// Writes a server's configuration with additional TOML `sections`. Every server except `first` gets a join token from
+/// `first`, which is created with `token_flags`.
+pub fn configure_server(
+    cluster: &DaemonCluster,
+    server: &PlannedServer,
+    first: &PlannedServer,
+    sections: &str,
+    token_flags: &[&str],
+) {
+    let join = (server.name != first.name).then(|| invite(cluster, first, token_flags));
+    let text = server_file(cluster.directory(), server, sections, join.as_ref());
+    write_config(cluster, &server.name, &text);
+}
+
 /// Starts a server and waits until it votes.
-pub(super) fn join_server(cluster: &mut DaemonCluster, name: &str) {
+pub fn join_server(cluster: &mut DaemonCluster, name: &str) {
     cluster.start(name);
     wait::wait_until("a server joins", WAIT_MAX, || {
         let status = cluster.run_json_on(Some(name), &["cluster", "status"])?;
@@ -104,15 +117,20 @@ pub(super) fn join_server(cluster: &mut DaemonCluster, name: &str) {
 
 /// Adds an agent that serves this user.
 pub(super) fn start_agent(cluster: &mut DaemonCluster) {
+    configure_agent(cluster);
+    cluster.start_new_agent(AGENT);
+    cluster.create_workload_entry();
+    cluster.start_workload();
+}
+
+/// Writes the configuration from which [`DaemonCluster::prepare_agent`] derives that of each agent.
+pub fn configure_agent(cluster: &DaemonCluster) {
     let status = cluster.run_json_until_success(None, &["cluster", "status"]);
     let pin = status["trust_domain_key_pin"].as_str().unwrap().to_owned();
     let servers = cluster.endpoints().servers.iter();
     let addresses: Vec<String> = servers.map(|one| format!("\"{}\"", one.api)).collect();
     let text = agent_file(cluster.directory(), &addresses, &pin);
     write_config(cluster, AGENT, &text);
-    cluster.start_new_agent(AGENT);
-    cluster.create_workload_entry();
-    cluster.start_workload();
 }
 
 struct Invitation {
@@ -121,8 +139,9 @@ struct Invitation {
     pin: String,
 }
 
-fn invite(cluster: &DaemonCluster, first: &PlannedServer) -> Invitation {
-    let made = cluster.run_json_until_success(Some(&first.name), &["token", "server"]);
+fn invite(cluster: &DaemonCluster, first: &PlannedServer, flags: &[&str]) -> Invitation {
+    let arguments = [&["token", "server"], flags].concat();
+    let made = cluster.run_json_until_success(Some(&first.name), &arguments);
     let text = |name: &str| made[name].as_str().unwrap().to_owned();
     Invitation {
         address: format!("{}:{API_PORT}", first.address),
@@ -139,7 +158,7 @@ fn write_config(cluster: &DaemonCluster, name: &str, text: &str) {
 fn server_file(
     root: &Path,
     server: &PlannedServer,
-    x509_ttl: &str,
+    sections: &str,
     join: Option<&Invitation>,
 ) -> String {
     let PlannedServer { name, address } = server;
@@ -161,10 +180,7 @@ keys_dir = "{root}/keys/{name}"
 api = "{address}:{API_PORT}"
 peer = "{address}:{PEER_PORT}"
 admin_socket = "{root}/admin/{name}.sock"
-[ttl]
-x509_svid = "{x509_ttl}"
-[settings]
-development = true
+{sections}
 {join}"#
     )
 }

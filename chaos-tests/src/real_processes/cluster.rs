@@ -38,7 +38,7 @@ pub struct DaemonEnvironment {
 
 impl DaemonEnvironment {
     /// Builds a command, without arguments, that runs `program` in this environment.
-    fn around(&self, program: &Path) -> Command {
+    pub fn around(&self, program: &Path) -> Command {
         let mut command = match self.wrapper.split_first() {
             None => Command::new(program),
             Some((first, rest)) => {
@@ -235,9 +235,12 @@ impl DaemonCluster {
 
     /// Gives a wiped agent, or a further one, the configuration and the token to attest with.
     pub fn prepare_agent(&mut self, name: &str) {
-        let alias = self.endpoints.node_alias();
-        let token =
-            self.run_json_until_success(None, &["token", "generate", "--spiffe-id", &alias]);
+        self.prepare_agent_as(name, &self.endpoints.node_alias());
+    }
+
+    /// Like [`Self::prepare_agent`], with the given node alias.
+    pub fn prepare_agent_as(&self, name: &str, alias: &str) {
+        let token = self.run_json_until_success(None, &["token", "generate", "--spiffe-id", alias]);
         let config = self.directory.join("config");
         let token = token["token"].as_str().unwrap();
         std::fs::write(config.join(format!("{name}.token")), token).unwrap();
@@ -327,7 +330,7 @@ impl DaemonCluster {
             .unwrap()
     }
 
-    fn admin_socket(&self, server: &str) -> PathBuf {
+    pub fn admin_socket(&self, server: &str) -> PathBuf {
         self.directory.join("admin").join(format!("{server}.sock"))
     }
 

@@ -98,6 +98,21 @@ pub fn installed(pattern: &str, package: &str) -> PathBuf {
     path.trim().into()
 }
 
+/// Writes the guide's nginx configuration for the exported files in `tls`, and returns its path.
+pub fn configure_nginx(directory: &Path, tls: &str, port: &str) -> PathBuf {
+    std::fs::create_dir_all(directory).unwrap();
+    let server = guide("server {", &[("/etc/nginx/tls", tls), ("8443", port)]);
+    let here = directory.display();
+    let config = directory.join("nginx.conf");
+    let text = format!(
+        "daemon off; pid {here}/pid; error_log {here}/error.log;\nevents {{}}\nhttp {{\naccess_log off;\n\
+         client_body_temp_path {here}/a; proxy_temp_path {here}/b; fastcgi_temp_path {here}/c;\n\
+         uwsgi_temp_path {here}/d; scgi_temp_path {here}/e;\n{server}\n}}\n"
+    );
+    std::fs::write(&config, text).unwrap();
+    config
+}
+
 /// The block of the guide for certificate files that begins with these words, with other places in it.
 pub fn guide(start: &str, instead: &[(&str, &str)]) -> String {
     block_of("certificate-files", start, instead)
