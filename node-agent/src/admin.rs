@@ -101,6 +101,10 @@ impl AgentAdminService {
                     selector: unreadable.selector.clone(),
                     reason: unreadable.reason.clone(),
                 })
+                .chain(process.unchecked.iter().map(|gap| Unreadable {
+                    selector: gap.scope.clone(),
+                    reason: gap.reason.clone(),
+                }))
                 .collect(),
             matches: matches
                 .iter()
@@ -246,6 +250,12 @@ impl AgentAdmin for AgentAdminService {
             node_names: state.node.names.clone(),
             namesakes: state.node.conflicting_agents.clone(),
             unregistered_brokers: self.unregistered_brokers(&state),
+            attestation_problem: self
+                .local_api
+                .workload_attestors
+                .recent_problem
+                .description()
+                .unwrap_or_default(),
         }))
     }
 

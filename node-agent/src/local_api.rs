@@ -9,9 +9,9 @@ use futures_util::Stream;
 use mintmark_identity::{clock::Timestamp, entropy::draw_u64, entry::EntryId, selector::Selectors};
 use mintmark_runtime::{
     Host, backoff::random_fraction, caller_log::CallerLogLimiter, drain::DrainWatch,
-    grpc::ConnectionInfo, rate::RateLimiter, sleep::sleep_until_or_forever, unix::UnixPeer,
+    rate::RateLimiter, sleep::sleep_until_or_forever, unix::UnixPeer,
 };
-use tonic::{Code, Extensions, Status};
+use tonic::Status;
 
 use crate::{
     cache::{
@@ -23,14 +23,17 @@ use crate::{
     code, grpc_status,
     issuer::SvidIssuer,
     metrics::Metrics,
-    workload::WorkloadAttestors,
+    workload::{WorkloadAttestors, attestor::AttestedProcess},
 };
 
 use self::represented_workload::{RepresentedWorkload, ResolvedWorkload};
 pub use self::stream_limiter::{StreamLimiter, StreamSlot};
+use self::undecided::ServedEntries;
 
+mod attestation;
 pub mod represented_workload;
 mod stream_limiter;
+mod undecided;
 
 /// How long to delay the first message for SVIDs that are still being issued, if some SVIDs are already available.
 const PENDING_GRACE: Duration = Duration::from_secs(2);
@@ -70,7 +73,8 @@ pub struct LocalApiState {
 #[derive(Clone, Debug)]
 pub struct AttestedCaller {
     peer: UnixPeer,
-    selectors: Selectors,
+    process: AttestedProcess,
+    served: ServedEntries,
     looked_at: tokio::time::Instant,
     /// The represented workload, if the caller is a broker.
     represents: Option<Box<RepresentedWorkload>>,
@@ -110,7 +114,10 @@ impl AttestedCaller {
     /// Returns the caller's selectors, and those of the represented workload.
     fn all_selectors(&self) -> (&Selectors, Option<&Selectors>) {
         let represented = self.represents.as_ref();
-        (&self.selectors, represented.map(|one| &one.selectors))
+        (
+            &self.process.selectors,
+            represented.map(|one| &one.process.selectors),
+        )
     }
 
     /// The selectors used to match entries for this caller.
@@ -134,67 +141,11 @@ impl LocalApiState {
         self.host.clock.now()
     }
 
-    /// Attests the process that sent a request.
-    ///
-    /// # Errors
-    /// Returns `Unavailable` if attestation fails, as SPIRE does. Clients retry.
-    pub async fn attest_caller(&self, extensions: &Extensions) -> Result<AttestedCaller, Status> {
-        let peer = extensions
-            .get::<ConnectionInfo>()
-            .and_then(|info| info.peer.unix())
-            .ok_or_else(|| Status::internal("not a local connection"))?;
-        let looked_at = tokio::time::Instant::now();
-        let selectors = self.attest(peer).await?;
-        Ok(AttestedCaller {
-            peer: peer.clone(),
-            selectors,
-            looked_at,
-            represents: None,
-        })
-    }
-
-    /// Attests a caller again.
-    ///
-    /// # Errors
-    /// See [`Self::attest_caller`].
-    pub async fn reattest_caller(&self, caller: &mut AttestedCaller) -> Result<(), Status> {
-        let looked_at = tokio::time::Instant::now();
-        caller.selectors = self.attest(&caller.peer).await?;
-        if let Some(represented) = &mut caller.represents {
-            represented.reattest(&self.workload_attestors).await?;
-        }
-        caller.looked_at = looked_at;
-        Ok(())
-    }
-
-    async fn attest(&self, peer: &UnixPeer) -> Result<Selectors, Status> {
-        match self.workload_attestors.attest_peer(peer).await {
-            Ok(attested) => {
-                tracing::debug!(%peer, missing = attested.unreadable.len(), "attested");
-                Ok(attested.selectors)
-            }
-            Err(error) => {
-                self.metrics.attestations_failed.inc();
-                if self
-                    .caller_log_limiter
-                    .may_log_deduplicated(&peer.uid.to_string(), "not attested")
-                {
-                    tracing::info!(%peer, %error, code = %code::CALLER_NOT_ATTESTED, "not attested");
-                }
-                let text = error.to_string();
-                Err(grpc_status::status_with_code(
-                    Code::Unavailable,
-                    code::CALLER_NOT_ATTESTED,
-                    &text,
-                ))
-            }
-        }
-    }
-
     /// Returns the caller's current identities. The result is never empty.
     ///
     /// # Errors
-    /// Returns `PermissionDenied` if the caller has no identities (WLE-21), or `Unavailable` before the first update.
+    /// Returns `PermissionDenied` if the caller has no identities (WLE-21), or `Unavailable` before the first update
+    /// and while its identities depend on selectors that could not be checked.
     pub fn identities_for(
         &self,
         state: &AgentState,
@@ -206,15 +157,18 @@ impl LocalApiState {
         if state.position.is_none() {
             return Err(grpc_status::not_synced());
         }
-        if let Some(represented) = &caller.represents {
-            return represented.identities(state, &caller.selectors, self.now());
-        }
-        let identities = state.identities(&caller.selectors, self.now());
+        self.check_decided(state, caller)?;
+        let selectors = &caller.process.selectors;
+        let identities = match &caller.represents {
+            Some(represented) => represented.identities(state, selectors, self.now())?,
+            None => state.identities(selectors, self.now()),
+        };
         if identities.is_empty() {
             self.metrics.callers_denied.inc();
             self.tell_of_no_identity(&caller.peer);
             return Err(grpc_status::no_identity());
         }
+        caller.served.record(&identities);
         Ok(identities)
     }
 
@@ -419,6 +373,7 @@ impl<R: MessageRenderer> StateFollower<R> {
     async fn changed(&mut self, until: Option<tokio::time::Instant>) -> Result<(), Status> {
         tokio::select! {
             () = self.changes.changed() => Ok(()),
+            rechecked = self.local_api.recheck_caller(&mut self.caller) => rechecked,
             () = sleep_until_or_forever(until) => Ok(()),
             () = self.local_api.drain.wait_for_start() => Err(grpc_status::shutting_down()),
         }

@@ -5,25 +5,23 @@
 //! have the user and group that it connected with, so it cannot gain selectors by executing a set-user-ID program. A
 //! pod's socket serves only processes in that pod.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::workload_selectors::SELECTOR_KINDS;
 use mintmark_runtime::unix::UnixPeer;
-use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::watch;
 
 use self::attestor::{
     AttestError, AttestationSlot, AttestedPod, AttestedProcess, AttestorDependency, ContainerName,
     PodNotAttested, PodReference, UnreadableSelector, WorkloadAttestor,
 };
 use self::control_groups::strip_uid_separators;
+use self::recent_problem::RecentProblem;
+use self::slots::{SLOTS_PER_USER, Slots};
 
+mod account_names;
 pub mod attestor;
 pub mod control_groups;
 pub mod docker;
@@ -31,25 +29,34 @@ pub mod executable;
 pub mod k8s;
 pub mod path_lookup;
 pub mod procfs;
+pub mod recent_problem;
 pub mod registry;
+mod slots;
 pub mod systemd;
 pub mod unix;
 
-/// Maximum number of concurrent attestations per user. An executable may be large or on an unresponsive file system,
-/// which must not block other users.
-const ATTESTATIONS_PER_USER_MAX: usize = 4;
+/// How long slow attestors can delay a response that does not depend on them. A withdrawal must take less than 1 s.
+pub const SLOW_ATTESTOR_WAIT: Duration = Duration::from_millis(400);
+
+/// Limits attestors that have no timeout of their own. It exceeds the wait for the kubelet to list a new container.
+const ATTESTATION_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long an attestation waits for a slot.
 const SLOT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Semaphores per user, and per user and process.
-type AttestationSlots = BTreeMap<(u32, Option<u32>), Arc<Semaphore>>;
+/// Decides whether a provisional result is enough, so that the remaining attestors can be abandoned.
+pub type IsSufficient<'a> = &'a (dyn Fn(&AttestedProcess) -> bool + Sync);
+
+/// The latest result of each attestor.
+type Findings = Vec<Result<AttestedProcess, AttestError>>;
 
 /// All workload attestors of this agent.
 #[derive(Clone, Debug)]
 pub struct WorkloadAttestors {
     attestors: Arc<Vec<Box<dyn WorkloadAttestor>>>,
-    attestation_slots: Arc<Mutex<AttestationSlots>>,
+    process_slots: Arc<Slots>,
+    user_slots: Arc<Slots>,
+    pub recent_problem: Arc<RecentProblem>,
 }
 
 impl WorkloadAttestors {
@@ -58,34 +65,22 @@ impl WorkloadAttestors {
     pub fn new(attestors: Vec<Box<dyn WorkloadAttestor>>) -> Self {
         Self {
             attestors: Arc::new(attestors),
-            attestation_slots: Arc::default(),
+            process_slots: Slots::new(1),
+            user_slots: Slots::new(SLOTS_PER_USER),
+            recent_problem: Arc::default(),
         }
     }
 
     /// Acquires the per-process slot first, and then a per-user slot. A process that makes the attestors hang therefore
     /// occupies only one of its user's slots.
     async fn turn(&self, uid: u32, pid: u32) -> Result<AttestationSlot, AttestError> {
-        let places = [
-            self.places((uid, Some(pid)), 1),
-            self.places((uid, None), ATTESTATIONS_PER_USER_MAX),
-        ];
         let waiting = async {
-            let mut permits = Vec::with_capacity(places.len());
-            for places in places {
-                // The semaphore is never closed.
-                permits.extend(places.acquire_owned().await);
-            }
-            AttestationSlot::new(permits)
+            let process = self.process_slots.acquire(pid).await;
+            let user = self.user_slots.acquire(uid).await;
+            AttestationSlot::new(process.into_iter().chain(user).collect())
         };
         let turn = tokio::time::timeout(SLOT_WAIT_TIMEOUT, waiting).await;
         turn.map_err(|_| AttestError::Busy)
-    }
-
-    fn places(&self, whose: (u32, Option<u32>), count: usize) -> Arc<Semaphore> {
-        let mut turns = self.attestation_slots.lock();
-        turns.retain(|_, places| Arc::strong_count(places) > 1);
-        let places = turns.entry(whose);
-        Arc::clone(places.or_insert_with(|| Arc::new(Semaphore::new(count))))
     }
 
     /// Attests the process behind a connection.
@@ -94,21 +89,43 @@ impl WorkloadAttestors {
     /// Fails if the process has exited or is not visible, if it fails the consistency checks, or if an error leaves it
     /// with no selectors.
     pub async fn attest_peer(&self, peer: &UnixPeer) -> Result<AttestedProcess, AttestError> {
+        self.attest_peer_until(peer, None, &|_| false).await
+    }
+
+    /// Attests a process, and takes the selectors that cannot be checked from its `earlier` attestation. After
+    /// [`SLOW_ATTESTOR_WAIT`], it returns as soon as the result is sufficient.
+    ///
+    /// # Errors
+    /// As for [`Self::attest_peer`].
+    pub async fn attest_peer_until(
+        &self,
+        peer: &UnixPeer,
+        earlier: Option<&AttestedProcess>,
+        is_sufficient: IsSufficient<'_>,
+    ) -> Result<AttestedProcess, AttestError> {
         let pid = peer.pid.ok_or(AttestError::OtherPidNamespace)?;
-        let turn = self.turn(peer.uid, pid).await?;
         if !peer.is_alive() {
             return Err(AttestError::ProcessExited);
         }
-        let attested = self.look(pid, turn).await;
+        let can_stop =
+            |found: &AttestedProcess| may_use_socket(peer, found) && is_sufficient(found);
+        let attested = Box::pin(self.look(pid, Some(peer.uid), earlier, &can_stop)).await;
         // This check is the only proof that `pid` referred to the same process throughout.
         if !peer.is_alive() {
             return Err(AttestError::ProcessExited);
         }
         let attested = attested?;
-        if let Some(owner) = &peer.socket_pod_uid
-            && attested.pod != Some(strip_uid_separators(owner))
-        {
-            return Err(AttestError::SocketOfOtherPod);
+        if !may_use_socket(peer, &attested) {
+            let gap = attested
+                .unchecked
+                .iter()
+                .find(|gap| attested.pod.is_none() && gap.covers(k8s::SELECTOR_KIND));
+            return Err(gap.map_or(AttestError::SocketOfOtherPod, |gap| {
+                AttestError::Unreadable {
+                    pid,
+                    reason: gap.to_string(),
+                }
+            }));
         }
         match attested.uid_and_gid {
             Some(ids) if ids != (peer.uid, peer.gid) => Err(AttestError::CredentialsChanged),
@@ -139,37 +156,97 @@ impl WorkloadAttestors {
     /// # Errors
     /// As for `Self::attest_peer`.
     pub async fn attest_pid(&self, pid: u32) -> Result<AttestedProcess, AttestError> {
-        self.look(pid, AttestationSlot::default()).await
+        self.look(pid, None, None, &|_| false).await
     }
 
-    /// Runs all attestors concurrently, since some wait for external services. If an attestor fails, its selectors are
-    /// omitted. The failure is fatal only if no selectors remain.
+    /// Runs the attestors until they finish or the result is sufficient. `caller_uid` is `None` for diagnostics.
     async fn look(
         &self,
         pid: u32,
-        attestation_slot: AttestationSlot,
+        caller_uid: Option<u32>,
+        earlier: Option<&AttestedProcess>,
+        is_sufficient: IsSufficient<'_>,
     ) -> Result<AttestedProcess, AttestError> {
-        let attestors = self.attestors.iter();
-        let looks: Vec<_> = attestors
-            .map(|one| one.attest(pid, attestation_slot.clone()))
-            .collect();
-        drop(attestation_slot);
+        let mut provisional = Findings::new();
+        for attestor in self.attestors.iter() {
+            let mut found = attestor.attest_provisionally(pid).await;
+            found.is_provisional = true;
+            provisional.push(Ok(found));
+        }
+        let (findings, mut progress) = watch::channel(provisional);
+        let sufficient = async {
+            tokio::time::sleep(SLOW_ATTESTOR_WAIT).await;
+            let is_done = |all: &Findings| {
+                self.combine(all, earlier)
+                    .is_ok_and(|found| is_sufficient(&found))
+            };
+            let _ = progress.wait_for(is_done).await;
+        };
+        tokio::select! {
+            biased;
+            () = self.run_attestors(pid, caller_uid, &findings) => {}
+            _ = tokio::time::timeout(ATTESTATION_TIMEOUT, sufficient) => {}
+        }
+        self.combine(&findings.borrow(), earlier)
+    }
+
+    /// Runs all attestors concurrently, and replaces each provisional result when its attestor finishes.
+    async fn run_attestors(
+        &self,
+        pid: u32,
+        caller_uid: Option<u32>,
+        findings: &watch::Sender<Findings>,
+    ) {
+        let slot = match caller_uid {
+            Some(uid) => self.turn(uid, pid).await,
+            None => Ok(AttestationSlot::default()),
+        };
+        let slot = match slot {
+            Ok(slot) => slot,
+            Err(busy) => {
+                return findings.send_modify(|all| {
+                    for gap in all.iter_mut().flatten().flat_map(|one| &mut one.unchecked) {
+                        gap.reason = busy.to_string();
+                    }
+                });
+            }
+        };
+        let mut running = Vec::new();
+        for (index, attestor) in self.attestors.iter().enumerate() {
+            let attesting = attestor.attest(pid, slot.clone());
+            running.push(async move {
+                let found = attesting.await;
+                findings.send_modify(|all| {
+                    if let Some(finding) = all.get_mut(index) {
+                        *finding = found;
+                    }
+                });
+            });
+        }
+        drop(slot);
+        join_all(running).await;
+    }
+
+    /// Merges the attestors' results. A failure is fatal only if no selectors remain.
+    fn combine(
+        &self,
+        findings: &Findings,
+        earlier: Option<&AttestedProcess>,
+    ) -> Result<AttestedProcess, AttestError> {
         let mut all = AttestedProcess::default();
         let mut failure = None;
-        for (attestor, found) in self.attestors.iter().zip(join_all(looks).await) {
+        for (attestor, found) in self.attestors.iter().zip(findings.iter().cloned()) {
             match found {
-                Ok(found) => {
-                    all.uid_and_gid = found.uid_and_gid.or(all.uid_and_gid);
-                    all.pod = found.pod.or(all.pod);
-                    all.selectors.extend(found.selectors);
-                    all.unreadable.extend(found.unreadable);
-                }
+                Ok(found) => all.merge(found),
                 Err(AttestError::ProcessExited) => return Err(AttestError::ProcessExited),
                 Err(error) => {
-                    all.add_unreadable(attestor.kind(), error.to_string());
+                    all.add_unchecked(attestor.kind(), error.to_string());
                     failure = failure.or(Some(error));
                 }
             }
+        }
+        if let Some(earlier) = earlier {
+            all.carry_over(earlier);
         }
         match failure {
             Some(error) if all.selectors.is_empty() => Err(error),
@@ -217,12 +294,16 @@ impl WorkloadAttestors {
     pub async fn describe_user(&self, uid: u32) -> AttestedProcess {
         let mut all = AttestedProcess::default();
         for attestor in self.attestors.iter() {
-            let found = attestor.describe_user(uid).await;
-            all.selectors.extend(found.selectors);
-            all.unreadable.extend(found.unreadable);
+            all.merge(attestor.describe_user(uid).await);
         }
         all
     }
+}
+
+/// Returns false if the process uses a pod's socket, but is not known to be in that pod.
+fn may_use_socket(peer: &UnixPeer, attested: &AttestedProcess) -> bool {
+    let owner = peer.socket_pod_uid.as_deref();
+    owner.is_none_or(|owner| attested.pod == Some(strip_uid_separators(owner)))
 }
 
 #[cfg(test)]

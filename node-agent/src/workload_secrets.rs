@@ -91,7 +91,7 @@ impl SecretFetcher {
     /// would exit before the next poll, and its callers would assume a restart and keep their secrets.
     async fn wait_for_next_poll(
         &self,
-        caller: &AttestedCaller,
+        caller: &mut AttestedCaller,
         changes: &mut StateSubscription,
     ) -> Result<(), Status> {
         let next_poll = tokio::time::Instant::now() + SECRET_POLL_INTERVAL;
@@ -108,6 +108,7 @@ impl SecretFetcher {
                 _ = self.local_api.drain.wait_for_start() => is_shutting_down = true,
                 () = tokio::time::sleep_until(next_poll) => return Ok(()),
                 () = changes.changed() => {}
+                rechecked = self.local_api.recheck_caller(caller) => rechecked?,
             }
         }
     }
@@ -208,7 +209,7 @@ impl WorkloadSecrets for WorkloadSecretsService {
                     held = Some(secret.version);
                     yield WatchSecretResponse { value: secret.value.expose().to_vec() };
                 }
-                fetcher.wait_for_next_poll(&caller, &mut changes).await?;
+                fetcher.wait_for_next_poll(&mut caller, &mut changes).await?;
                 next = match fetcher.fetch(&mut caller, &name, held).await {
                     Err(status) if may_keep_secret_after(&status) => None,
                     fetched => fetched?,

@@ -163,6 +163,23 @@ impl CachedEntries {
             .collect()
     }
 
+    /// Returns the entries that a caller could match if it had selectors that start with `prefix`, in addition to its
+    /// own. The prefix is a kind, optionally followed by a colon and the start of a value.
+    pub fn candidates_with_prefix<'a>(
+        &'a self,
+        selectors: &Selectors,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a CachedEntry> + use<'a> {
+        // A value cannot be empty, so NUL is the lowest.
+        let first = Selector::parse(prefix).or_else(|_| Selector::new(prefix, "\0"));
+        let indexed = first
+            .into_iter()
+            .flat_map(move |first| self.by_selector.range(first..))
+            .take_while(move |(key, _)| key.as_str().starts_with(prefix))
+            .filter_map(move |(_, id)| self.by_id.get(id));
+        self.candidates(selectors).into_iter().chain(indexed)
+    }
+
     /// Returns the entries that [`Self::matching`] omits because an older one has the same hint.
     #[must_use]
     pub fn hidden_by_hint(&self, caller_selectors: &Selectors, now: Timestamp) -> Vec<CachedEntry> {

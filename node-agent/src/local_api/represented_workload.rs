@@ -9,14 +9,20 @@ use mintmark_identity::{clock::Timestamp, selector::Selectors};
 use mintmark_runtime::{disk::Disk, unix::UnixPeer};
 use tonic::{Code, Status};
 
-use super::{ATTESTATION_AGE_MAX, AttestedCaller, LocalApiState};
+use super::{
+    ATTESTATION_AGE_MAX, AttestedCaller, LocalApiState, attestation::Wait,
+    undecided::find_undecided,
+};
 use crate::{
     broker_api::{permissions::BrokerPermission, reference::WorkloadReference},
     cache::state::{AgentState, WorkloadIdentity},
     code, grpc_status,
     workload::{
-        WorkloadAttestors,
-        attestor::{AttestError, PodNotAttested, PodReference},
+        SLOW_ATTESTOR_WAIT, WorkloadAttestors,
+        attestor::{
+            AttestError, AttestedProcess, PodNotAttested, PodReference, UncheckedSelectors,
+        },
+        k8s,
     },
 };
 
@@ -39,7 +45,7 @@ pub enum ResolvedWorkload {
 #[derive(Clone, Debug)]
 pub(super) struct RepresentedWorkload {
     pub workload: ResolvedWorkload,
-    pub selectors: Selectors,
+    pub process: AttestedProcess,
     permission: Arc<BrokerPermission>,
 }
 
@@ -72,41 +78,6 @@ impl ResolvedWorkload {
         }
     }
 
-    /// Returns the workload's selectors. A pod is pinned to its UID from then on.
-    async fn attest(
-        &mut self,
-        workload_attestors: &WorkloadAttestors,
-    ) -> Result<Selectors, Status> {
-        match self {
-            Self::Process(process) => {
-                let attested = workload_attestors.attest_peer(process).await;
-                attested
-                    .map(|attested| attested.selectors)
-                    .map_err(|error| match error {
-                        AttestError::ProcessExited => {
-                            grpc_status::workload_not_found("it has exited")
-                        }
-                        AttestError::CredentialsChanged => {
-                            not_attested("its user or group has changed")
-                        }
-                        error => not_attested(&error.to_string()),
-                    })
-            }
-            Self::Pod(pod) => {
-                let attested = workload_attestors
-                    .attest_pod(pod, ATTESTATION_AGE_MAX)
-                    .await;
-                let attested = attested.map_err(|error| match error {
-                    PodNotAttested::NotFound => grpc_status::workload_not_found(&error.to_string()),
-                    PodNotAttested::Ambiguous => grpc_status::reference_invalid(&error.to_string()),
-                    PodNotAttested::Unavailable(_) => not_attested(&error.to_string()),
-                })?;
-                pod.uid = Some(attested.uid);
-                Ok(attested.selectors)
-            }
-        }
-    }
-
     pub async fn wait_until_ended(&self, workload_attestors: &WorkloadAttestors) {
         loop {
             let has_ended = match self {
@@ -127,6 +98,34 @@ impl ResolvedWorkload {
     }
 }
 
+/// Attests a pod, which is pinned to its UID from then on.
+async fn attest_pod(
+    pod: &mut PodReference,
+    workload_attestors: &WorkloadAttestors,
+) -> Result<AttestedProcess, Status> {
+    let attested = workload_attestors
+        .attest_pod(pod, ATTESTATION_AGE_MAX)
+        .await;
+    let attested = attested.map_err(|error| match error {
+        PodNotAttested::NotFound => grpc_status::workload_not_found(&error.to_string()),
+        PodNotAttested::Ambiguous => grpc_status::reference_invalid(&error.to_string()),
+        PodNotAttested::Unavailable(_) => not_attested(&error.to_string()),
+    })?;
+    pod.uid = Some(attested.uid);
+    Ok(AttestedProcess {
+        selectors: attested.selectors,
+        ..AttestedProcess::default()
+    })
+}
+
+fn process_not_attested(error: AttestError) -> Status {
+    match error {
+        AttestError::ProcessExited => grpc_status::workload_not_found("it has exited"),
+        AttestError::CredentialsChanged => not_attested("its user or group has changed"),
+        error => not_attested(&error.to_string()),
+    }
+}
+
 /// Returns the retryable status for a failed workload attestation.
 fn not_attested(reason: &str) -> Status {
     let text = format!("cannot attest the workload: {reason}");
@@ -135,11 +134,58 @@ fn not_attested(reason: &str) -> Status {
 
 impl RepresentedWorkload {
     pub(super) async fn reattest(
-        &mut self,
-        workload_attestors: &WorkloadAttestors,
-    ) -> Result<(), Status> {
-        self.selectors = self.workload.attest(workload_attestors).await?;
-        Ok(())
+        &self,
+        local_api: &LocalApiState,
+        wait: Wait,
+    ) -> Result<AttestedProcess, Status> {
+        let mut pod = match &self.workload {
+            ResolvedWorkload::Process(peer) => {
+                let attested = local_api.attest_process(peer, Some(&self.process), wait);
+                return attested.await.map_err(process_not_attested);
+            }
+            ResolvedWorkload::Pod(pod) => pod.clone(),
+        };
+        let is_provisional = tokio::select! {
+            biased;
+            attested = attest_pod(&mut pod, &local_api.workload_attestors) => match attested {
+                Err(status) if status.code() == Code::Unavailable => false,
+                attested => return attested,
+            },
+            () = tokio::time::sleep(SLOW_ATTESTOR_WAIT), if wait != Wait::ForAll => true,
+        };
+        let mut found = AttestedProcess {
+            is_provisional,
+            ..AttestedProcess::default()
+        };
+        found.add_unchecked(k8s::SELECTOR_KIND, "the kubelet is unavailable");
+        found.carry_over(&self.process);
+        Ok(found)
+    }
+
+    /// Returns the cause if the broker's own identity, or one that it may fetch, depends on unchecked selectors.
+    pub(super) fn find_undecided<'a>(
+        &'a self,
+        state: &AgentState,
+        broker: &'a AttestedCaller,
+        now: Timestamp,
+    ) -> Option<&'a UncheckedSelectors> {
+        if !self.is_broker(state, &broker.process.selectors, now) {
+            return find_undecided(state, &broker.process, now, |held| {
+                held.entry.spiffe_id == self.permission.spiffe_id
+            });
+        }
+        find_undecided(state, &self.process, now, |held| {
+            broker.served.depends_on(held)
+                && self
+                    .permission
+                    .allows_entry(&held.entry, &state.privileged_ids)
+        })
+    }
+
+    fn is_broker(&self, state: &AgentState, selectors: &Selectors, now: Timestamp) -> bool {
+        let own = state.identities(selectors, now);
+        own.iter()
+            .any(|own| own.entry.entry.spiffe_id == self.permission.spiffe_id)
     }
 
     /// Returns the workload's identities that a broker with these selectors may currently fetch.
@@ -149,16 +195,15 @@ impl RepresentedWorkload {
         broker: &Selectors,
         now: Timestamp,
     ) -> Result<Vec<WorkloadIdentity>, Status> {
-        let own = state.identities(broker, now);
         let id = &self.permission.spiffe_id;
-        if !own.iter().any(|own| own.entry.entry.spiffe_id == *id) {
+        if !self.is_broker(state, broker, now) {
             let text = format!(
                 "no registration entry assigns {id} to the process that presented it: run `mintmark explain \
                  --pid PID` as root to see why"
             );
             return Err(grpc_status::broker_not_allowed(&text));
         }
-        let mut identities = state.identities(&self.selectors, now);
+        let mut identities = state.identities(&self.process.selectors, now);
         let privileged = &state.privileged_ids;
         identities.retain(|one| self.permission.allows_entry(&one.entry.entry, privileged));
         if identities.is_empty() {
@@ -191,10 +236,16 @@ impl LocalApiState {
     ) -> Result<AttestedCaller, Status> {
         let disk = self.host.disk.as_ref();
         let mut workload = ResolvedWorkload::resolve(reference, &broker.peer, disk).await?;
-        let selectors = workload.attest(&self.workload_attestors).await?;
+        let process = match &mut workload {
+            ResolvedWorkload::Process(peer) => {
+                let attested = self.attest_process(peer, None, Wait::UntilDecided).await;
+                attested.map_err(process_not_attested)?
+            }
+            ResolvedWorkload::Pod(pod) => attest_pod(pod, &self.workload_attestors).await?,
+        };
         let represents = RepresentedWorkload {
             workload,
-            selectors,
+            process,
             permission: Arc::clone(permission),
         };
         Ok(AttestedCaller {

@@ -12,6 +12,7 @@ use mintmark_runtime::{
 };
 
 use prometheus_client::metrics::gauge::Gauge;
+use tonic::Code;
 
 use super::*;
 use crate::{
@@ -23,6 +24,8 @@ use crate::{
     testing::{at_second, cached_svid, entry, put_svid, state},
     workload::attestor::{AttestError, AttestationSlot, AttestedProcess, WorkloadAttestor},
 };
+
+mod outages;
 
 #[test]
 fn one_user_cannot_take_the_streams_of_another() {
@@ -166,14 +169,8 @@ impl Scene {
 
     async fn stream(&self) -> MessageStream<(Vec<String>, usize)> {
         let peer = UnixPeer::new(Some(1), 7, 7, Arc::new(self.process.clone()));
-        let selectors = self.surface.attest(&peer).await.unwrap();
+        let caller = self.surface.attest(&peer).await.unwrap();
         let slot = self.surface.streams.open(7).unwrap();
-        let caller = AttestedCaller {
-            peer,
-            selectors,
-            looked_at: tokio::time::Instant::now(),
-            represents: None,
-        };
         self.surface.stream_messages(caller, slot, Serials)
     }
 

@@ -126,6 +126,7 @@ impl SdsStream {
                 Some(request) => self.take(request?)?,
             },
             () = self.changes.changed() => {}
+            rechecked = self.local_api.recheck_caller(&mut self.caller) => rechecked?,
             () = sleep_until_or_forever(self.next_check) => {}
             () = self.local_api.drain.wait_for_start() => return Err(grpc_status::shutting_down()),
         }

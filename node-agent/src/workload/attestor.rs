@@ -1,6 +1,7 @@
 //! The interface of workload attestors. `workload` binds their results to the connected process.
 //!
-//! A selector that cannot be determined is reported with a reason, and is never guessed.
+//! A selector that cannot be determined is reported with a reason, and is never guessed. An [`UnreadableSelector`] is a
+//! definite result, and does not match. [`UncheckedSelectors`] are no result at all: the process may still have them.
 
 use std::{fmt, io, sync::Arc, time::Duration};
 
@@ -8,7 +9,40 @@ use async_trait::async_trait;
 use mintmark_identity::selector::{Selector, Selectors};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A selector that could not be discovered.
+use super::{control_groups::ControlGroups, path_lookup::Inode, procfs::ProcessIds};
+
+/// Selectors that could not be checked, because a dependency failed or has not responded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct UncheckedSelectors {
+    /// A kind, a name or a whole selector, such as `systemd`, `unix:user` or `unix:user:web`.
+    pub scope: String,
+    pub reason: String,
+}
+
+impl UncheckedSelectors {
+    /// Returns true if a selector or a narrower scope is within this scope.
+    #[must_use]
+    pub fn covers(&self, selector: &str) -> bool {
+        let rest = selector.strip_prefix(self.scope.as_str());
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+    }
+}
+
+impl fmt::Display for UncheckedSelectors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot check {} selectors: {}", self.scope, self.reason)
+    }
+}
+
+/// The kernel's facts about a process from which attestors derive its selectors. `None` marks an unreadable fact.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ProcessFingerprint {
+    pub ids: ProcessIds,
+    pub executable: Option<Inode>,
+    pub control_groups: Option<ControlGroups>,
+}
+
+/// A selector that the process does not get, for a reason that a retry would not change.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct UnreadableSelector {
     /// The selector's kind or name, such as `unix:path`.
@@ -24,8 +58,13 @@ pub struct AttestedProcess {
     /// The UID of the process's pod without separators, if the attestor found one.
     pub pod: Option<String>,
     pub selectors: Selectors,
-    /// The selectors that could not be determined.
     pub unreadable: Vec<UnreadableSelector>,
+    pub unchecked: Vec<UncheckedSelectors>,
+    /// The scopes whose selectors come from an earlier attestation, because they could not be checked now.
+    pub carried_over: Vec<UncheckedSelectors>,
+    pub fingerprint: Option<Arc<ProcessFingerprint>>,
+    /// Whether an attestor had not finished when this result was taken.
+    pub is_provisional: bool,
 }
 
 impl AttestedProcess {
@@ -39,7 +78,48 @@ impl AttestedProcess {
         }
     }
 
-    /// Records a selector that could not be determined, and the reason.
+    /// Records that the selectors in `scope` could not be checked.
+    pub fn add_unchecked(&mut self, scope: impl Into<String>, reason: impl Into<String>) {
+        self.unchecked.push(UncheckedSelectors {
+            scope: scope.into(),
+            reason: reason.into(),
+        });
+    }
+
+    /// Adds the findings of another attestor.
+    pub fn merge(&mut self, other: Self) {
+        self.uid_and_gid = other.uid_and_gid.or(self.uid_and_gid);
+        self.pod = other.pod.or(self.pod.take());
+        self.fingerprint = other.fingerprint.or(self.fingerprint.take());
+        self.selectors.extend(other.selectors);
+        self.unreadable.extend(other.unreadable);
+        self.unchecked.extend(other.unchecked);
+        self.is_provisional |= other.is_provisional;
+    }
+
+    /// Takes the unchecked selectors from an earlier attestation of the same process, unless the process has changed
+    /// its credentials, executable or cgroups since.
+    pub fn carry_over(&mut self, earlier: &Self) {
+        if self.unchecked.is_empty() || self.fingerprint != earlier.fingerprint {
+            return;
+        }
+        self.pod = self.pod.take().or_else(|| earlier.pod.clone());
+        for gap in std::mem::take(&mut self.unchecked) {
+            let known = earlier.selectors.iter();
+            self.selectors
+                .extend(known.filter(|one| gap.covers(one.as_str())).cloned());
+            if earlier.unchecked.iter().any(|one| one.covers(&gap.scope)) {
+                self.unchecked.push(gap);
+            } else {
+                let unknown = earlier.unchecked.iter();
+                self.unchecked
+                    .extend(unknown.filter(|one| gap.covers(&one.scope)).cloned());
+                self.carried_over.push(gap);
+            }
+        }
+    }
+
+    /// Records a selector that the process does not get, and the reason.
     pub fn add_unreadable(&mut self, selector: impl Into<String>, reason: impl Into<String>) {
         self.unreadable.push(UnreadableSelector {
             selector: selector.into(),
@@ -202,11 +282,20 @@ pub trait WorkloadAttestor: Send + Sync + fmt::Debug {
     fn kind(&self) -> &'static str;
 
     /// Attests the process with this PID. The caller verifies that the PID refers to the same process before and after.
+    /// Any error except `ProcessExited` leaves all selectors of this kind unchecked.
     async fn attest(
         &self,
         pid: u32,
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError>;
+
+    /// Returns the result that applies until [`Self::attest`] finishes. It must not wait for any dependency.
+    async fn attest_provisionally(&self, pid: u32) -> AttestedProcess {
+        let _ = pid;
+        let mut pending = AttestedProcess::default();
+        pending.add_unchecked(self.kind(), "the attestor has not responded");
+        pending
+    }
 
     /// Attests a pod using data no older than `max_cache_age`. Returns `None` if this attestor does not handle pods.
     async fn attest_pod(

@@ -162,14 +162,17 @@ impl DockerAttestor {
     }
 
     async fn send(&self, path: &str, waits: bool) -> Result<Response<Bytes>, DependencyProblem> {
+        let started = tokio::time::Instant::now();
         let mut retries = RETRY_DELAYS.iter().filter(|_| waits);
         loop {
             let request = Request::get(path).body(Bytes::new());
             let request = request.map_err(|error| self.problem(&error.to_string()))?;
             match (self.engine.send(request).await, retries.next()) {
                 (Ok(answer), _) => return Ok(answer),
-                (Err(_), Some(delay)) => tokio::time::sleep(*delay).await,
-                (Err(error), None) => return Err(self.problem(&describe_with_causes(&error))),
+                (Err(_), Some(delay)) if started.elapsed() < TIMEOUT => {
+                    tokio::time::sleep(*delay).await
+                }
+                (Err(error), _) => return Err(self.problem(&describe_with_causes(&error))),
             }
         }
     }
@@ -203,6 +206,12 @@ impl DockerAttestor {
             .map_err(|error| self.problem(&format!("{}: {error}", self.engine.target)))?;
         // The container may have exited in the meantime.
         let first = self.look(container.state.pid).await;
+        if let Err(error @ AttestError::Unreadable { .. }) = &first {
+            return Err(DependencyProblem {
+                description: error.to_string(),
+                advice: "check that the agent can read /proc".to_owned(),
+            });
+        }
         let Some(root) = first
             .ok()
             .and_then(|(groups, _)| groups.container_root_cgroups(id))
@@ -255,7 +264,7 @@ impl WorkloadAttestor for DockerAttestor {
                 }
                 Ok(_) => {}
                 Err(problem) => {
-                    attested.add_unreadable(SELECTOR_KIND, problem.text());
+                    attested.add_unchecked(SELECTOR_KIND, problem.text());
                     return Ok(attested);
                 }
             }

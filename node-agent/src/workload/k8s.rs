@@ -32,6 +32,8 @@ pub use mintmark_k8s::selectors::SELECTOR_KIND;
 
 /// How long a process waits for the kubelet to list its container, the same as in SPIRE's agent.
 const CONTAINER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a process waits for a kubelet that fails, so that it learns the cause before its own request times out.
+const KUBELET_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Attests workloads by their Kubernetes pod.
 #[derive(Debug)]
@@ -110,7 +112,7 @@ impl K8sAttestor {
                         return Ok((found, Some(problem)));
                     }
                     missing = MissingReason::Silent(problem);
-                    !is_transient
+                    !is_transient || now.elapsed() >= KUBELET_WAIT_TIMEOUT
                 }
             };
             if is_final || !waits || next >= end {
@@ -169,14 +171,15 @@ impl WorkloadAttestor for K8sAttestor {
                 }
             }
             Err(MissingReason::Silent(problem)) => {
-                attested.add_unreadable(SELECTOR_KIND, problem.text())
+                attested.add_unchecked(SELECTOR_KIND, problem.text())
             }
             Err(MissingReason::Unclear(unclear)) => {
                 attested.add_unreadable(SELECTOR_KIND, unclear.to_string())
             }
             Err(MissingReason::Unlisted) => {
                 let (name, id) = (self.kubelet.name(), &place.container);
-                attested.add_unreadable(
+                // A kubelet that has just restarted returns an incomplete list.
+                attested.add_unchecked(
                     SELECTOR_KIND,
                     format!("{name} does not list container {id} (it may still be starting)"),
                 );

@@ -178,7 +178,7 @@ impl WorkloadAttestor for SystemdAttestor {
                 attested.add(SELECTOR_KIND, "fragment_path", &unit.fragment_path);
             }
             Ok(None) => {}
-            Err(problem) => attested.add_unreadable(SELECTOR_KIND, problem.text()),
+            Err(problem) => attested.add_unchecked(SELECTOR_KIND, problem.text()),
         }
         Ok(attested)
     }
@@ -208,7 +208,7 @@ mod tests {
             let found = attestor.attest(7, AttestationSlot::default()).await;
             let mut found = found.unwrap();
             assert!(found.selectors.is_empty());
-            found.unreadable.pop().unwrap().reason
+            found.unchecked.pop().unwrap().reason
         };
         assert!(reason().await.contains("/test/bus is unavailable"));
         let listener = host.network.listen_unix(&socket, SocketPermissions::PUBLIC);

@@ -45,14 +45,14 @@ async fn look(attestors: &[Settled]) -> Result<AttestedProcess, AttestError> {
 }
 
 #[tokio::test]
-async fn an_attestor_that_fails_loses_its_selectors_and_is_named() {
+async fn an_attestor_that_fails_leaves_its_selectors_unchecked_and_is_named() {
     let found = look(&[fails("unix"), finds("k8s"), finds("docker")]).await;
     let found = found.unwrap();
     assert_eq!(selector_texts(&found), ["docker:name:web", "k8s:name:web"]);
-    let [failed] = found.unreadable.as_slice() else {
+    let [failed] = found.unchecked.as_slice() else {
         panic!("{found:?}")
     };
-    assert_eq!(failed.selector, "unix");
+    assert_eq!(failed.scope, "unix");
     assert!(failed.reason.contains("unix is broken"));
 }
 

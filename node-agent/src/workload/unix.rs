@@ -1,7 +1,8 @@
 //! The `unix` workload attestor, with SPIRE's selectors
 //! `unix:{uid,user,gid,group,supplementary_gid,supplementary_group,path,sha256}`.
 //!
-//! A selector that the agent cannot read (`procfs`) is omitted and reported. A hash covers exactly one version of one
+//! A selector that the agent may not read (`procfs`) is omitted and reported. After an I/O error, it is unchecked.
+//! A hash covers exactly one version of one
 //! file, and the path (`executable`) and the hash always refer to the same executable.
 
 use std::{collections::BTreeMap, io, sync::Arc};
@@ -12,11 +13,12 @@ use mintmark_runtime::disk::Disk;
 use parking_lot::Mutex;
 
 use super::{
+    account_names::{AccountNames, IdRole},
     attestor::{
-        AttestError, AttestationSlot, AttestedProcess, UnreadableSelector, WorkloadAttestor,
+        AttestError, AttestationSlot, AttestedProcess, ProcessFingerprint, WorkloadAttestor,
     },
     executable::{Executable, ExecutablePaths, NoExecutablePath},
-    procfs::{FileId, OverflowIds, ProcessIds, ProcessInfo},
+    procfs::{FileId, ProcessInfo},
 };
 
 pub const SELECTOR_KIND: &str = "unix";
@@ -50,6 +52,7 @@ impl Default for UnixOptions {
 #[derive(Clone, Debug)]
 pub struct UnixAttestor {
     disk: Arc<dyn Disk>,
+    names: Arc<AccountNames>,
     looker: ProcessInspector,
 }
 
@@ -70,6 +73,10 @@ impl UnixAttestor {
         options: UnixOptions,
     ) -> Self {
         Self {
+            names: Arc::new(AccountNames::new(
+                Arc::clone(&disk),
+                Arc::clone(&process_info),
+            )),
             disk,
             looker: ProcessInspector {
                 process_info,
@@ -78,6 +85,13 @@ impl UnixAttestor {
                 programs: Arc::default(),
             },
         }
+    }
+
+    async fn with_names(&self, found: UnixFindings) -> AttestedProcess {
+        let mut all = AttestedProcess::default();
+        self.names.add_to(&mut all, found.uid, &found.ids).await;
+        all.merge(found.process);
+        all
     }
 }
 
@@ -102,7 +116,7 @@ impl WorkloadAttestor for UnixAttestor {
             looker.look(pid)
         };
         match self.disk.run(look).await {
-            Ok(Ok(attested)) => Ok(attested),
+            Ok(Ok(found)) => Ok(self.with_names(found).await),
             Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
                 Err(AttestError::ProcessExited)
             }
@@ -110,37 +124,71 @@ impl WorkloadAttestor for UnixAttestor {
         }
     }
 
-    async fn describe_user(&self, uid: u32) -> AttestedProcess {
+    async fn attest_provisionally(&self, pid: u32) -> AttestedProcess {
         let looker = self.looker.clone();
-        let described = self.disk.run(move || {
-            let mut found = UnixFindings::new(looker.process_info.overflow_ids()?);
-            let gid = looker.user(uid, &mut found);
-            if let Some(gid) = gid {
-                looker.groups(gid, &[], &mut found);
+        let mut found = match self.disk.run(move || looker.credentials(pid)).await {
+            Ok(Ok(found)) => found,
+            Ok(Err(error)) | Err(error) => return nothing_checked(&error),
+        };
+        for key in ["user", "group", "supplementary_group"] {
+            found.unchecked(key, "the lookup of the process has not finished");
+        }
+        if self.looker.options.discover_path {
+            for key in ["path", "sha256"] {
+                found.unchecked(
+                    key,
+                    "the executable has not been read yet; check its file system",
+                );
             }
-            Ok(found.process)
-        });
-        let described = described.await.and_then(|described| described);
-        described.unwrap_or_else(|error| AttestedProcess {
-            unreadable: vec![UnreadableSelector {
-                selector: SELECTOR_KIND.to_owned(),
-                reason: reason(&error),
-            }],
-            ..AttestedProcess::default()
-        })
+        }
+        found.process
     }
+
+    async fn describe_user(&self, uid: u32) -> AttestedProcess {
+        let (looker, gid) = (self.looker.clone(), self.names.primary_group(uid).await);
+        match self
+            .disk
+            .run(move || looker.id_selectors(uid, gid, &[]))
+            .await
+        {
+            Ok(Ok(found)) => self.with_names(found).await,
+            Ok(Err(error)) | Err(error) => nothing_checked(&error),
+        }
+    }
+}
+
+fn nothing_checked(error: &io::Error) -> AttestedProcess {
+    let mut found = AttestedProcess::default();
+    found.add_unchecked(SELECTOR_KIND, reason(error));
+    found
 }
 
 struct UnixFindings {
     process: AttestedProcess,
-    overflow_ids: OverflowIds,
+    uid: u32,
+    /// The IDs whose names remain to be looked up.
+    ids: Vec<(IdRole, u32)>,
 }
 
 impl UnixFindings {
-    fn new(overflow_ids: OverflowIds) -> Self {
-        Self {
-            process: AttestedProcess::default(),
-            overflow_ids,
+    fn unchecked(&mut self, key: &str, reason: &str) {
+        self.process
+            .add_unchecked(format!("{SELECTOR_KIND}:{key}"), reason);
+    }
+
+    /// Records a failure to inspect the executable.
+    fn failed(&mut self, key: &str, error: &io::Error) {
+        use io::ErrorKind::{
+            FileTooLarge, InvalidFilename, NotFound, PermissionDenied, Unsupported,
+        };
+        match error.kind() {
+            FileTooLarge | InvalidFilename | NotFound | PermissionDenied | Unsupported => {
+                self.missing(key, &reason(error))
+            }
+            _ => self.unchecked(
+                key,
+                &format!("cannot read the executable: {error}; check its file system"),
+            ),
         }
     }
 
@@ -155,71 +203,80 @@ impl UnixFindings {
 }
 
 impl ProcessInspector {
-    fn look(&self, pid: u32) -> io::Result<AttestedProcess> {
-        let ids = self.process_info.ids(pid)?;
-        let mut found = UnixFindings::new(self.process_info.overflow_ids()?);
-        let ProcessIds { uid, gid, groups } = ids.clone();
-        found.process.uid_and_gid = Some((uid, gid));
-        self.user(uid, &mut found);
-        self.groups(gid, &groups, &mut found);
+    fn look(&self, pid: u32) -> io::Result<UnixFindings> {
+        let mut found = self.credentials(pid)?;
         if self.options.discover_path {
             self.executable(pid, &mut found)?;
         }
-        if self.process_info.ids(pid)? != ids {
+        let before = found.process.fingerprint.as_ref().map(|one| &one.ids);
+        if before != Some(&self.process_info.ids(pid)?) {
             return Err(io::Error::other(
                 "it changed its user or groups during attestation",
             ));
         }
-        Ok(found.process)
+        Ok(found)
     }
 
-    /// Adds the `uid` and `user` selectors, and returns the account's primary group.
-    fn user(&self, uid: u32, unix_findings: &mut UnixFindings) -> Option<u32> {
-        if unix_findings.overflow_ids.uid == Some(uid) {
-            unix_findings.missing("uid", &shared("user", uid));
-            return None;
-        }
-        unix_findings.add("uid", &uid.to_string());
-        match self.process_info.user(uid) {
-            Ok(Some(account)) => {
-                unix_findings.add("user", &account.name);
-                return Some(account.gid);
-            }
-            Ok(None) => unix_findings.missing("user", &format!("uid {uid} has no account")),
-            Err(error) => unix_findings.missing("user", &reason(&error)),
-        }
-        None
+    /// Reads only the facts that the kernel has in memory.
+    fn credentials(&self, pid: u32) -> io::Result<UnixFindings> {
+        let ids = self.process_info.ids(pid)?;
+        let mut found = self.id_selectors(ids.uid, Some(ids.gid), &ids.groups)?;
+        found.process.uid_and_gid = Some((ids.uid, ids.gid));
+        let executable = self
+            .options
+            .discover_path
+            .then(|| self.process_info.executable(pid));
+        found.process.fingerprint = Some(Arc::new(ProcessFingerprint {
+            ids,
+            executable: executable
+                .and_then(Result::ok)
+                .map(|one| one.location.inode),
+            control_groups: self.process_info.control_groups(Some(pid)).ok(),
+        }));
+        Ok(found)
     }
 
-    /// Adds the selectors for the primary and supplementary groups.
-    fn groups(&self, own: u32, supplementary: &[u32], unix_findings: &mut UnixFindings) {
-        const OWN: (&str, &str) = ("gid", "group");
-        const SUPPLEMENTARY: (&str, &str) = ("supplementary_gid", "supplementary_group");
-        let gids: Vec<u32> = std::iter::once(own)
-            .chain(supplementary.iter().copied())
-            .collect();
-        let names = self.process_info.group_names(&gids);
-        let keys = std::iter::once(OWN).chain(std::iter::repeat(SUPPLEMENTARY));
-        for (gid, (id_key, name_key)) in gids.into_iter().zip(keys) {
-            if unix_findings.overflow_ids.gid == Some(gid) {
-                unix_findings.missing(id_key, &shared("group", gid));
-                continue;
-            }
-            unix_findings.add(id_key, &gid.to_string());
-            match names.as_ref().map(|names| names.get(&gid)) {
-                Ok(Some(name)) => unix_findings.add(name_key, name),
-                Ok(None) => unix_findings.missing(name_key, &format!("gid {gid} has no name")),
-                Err(error) => unix_findings.missing(name_key, &reason(error)),
+    fn id_selectors(
+        &self,
+        uid: u32,
+        gid: Option<u32>,
+        supplementary: &[u32],
+    ) -> io::Result<UnixFindings> {
+        let overflow_ids = self.process_info.overflow_ids()?;
+        let mut found = UnixFindings {
+            process: AttestedProcess::default(),
+            uid,
+            ids: Vec::new(),
+        };
+        let ids = std::iter::once((IdRole::User, uid))
+            .chain(gid.map(|gid| (IdRole::Group, gid)))
+            .chain(
+                supplementary
+                    .iter()
+                    .map(|gid| (IdRole::SupplementaryGroup, *gid)),
+            );
+        for (role, id) in ids {
+            let (key, _) = role.selector_names();
+            let (what, overflow_id) = match role {
+                IdRole::User => ("user", overflow_ids.uid),
+                _ => ("group", overflow_ids.gid),
+            };
+            if overflow_id == Some(id) {
+                found.missing(key, &shared(what, id));
+            } else {
+                found.add(key, &id.to_string());
+                found.ids.push((role, id));
             }
         }
+        Ok(found)
     }
 
     fn executable(&self, pid: u32, unix_findings: &mut UnixFindings) -> io::Result<()> {
         let program = match self.process_info.executable(pid) {
             Ok(program) => program,
             Err(error) => {
-                unix_findings.missing("path", &reason(&error));
-                unix_findings.missing("sha256", &reason(&error));
+                unix_findings.failed("path", &error);
+                unix_findings.failed("sha256", &error);
                 return Ok(());
             }
         };
@@ -231,14 +288,12 @@ impl ProcessInspector {
                 Some(path) => unix_findings.add("path", path),
                 None => unix_findings.missing("path", "the path is not UTF-8"),
             },
-            Err(NoExecutablePath::Unreadable(error)) => {
-                unix_findings.missing("path", &reason(&error))
-            }
+            Err(NoExecutablePath::Unreadable(error)) => unix_findings.failed("path", &error),
             Err(error) => unix_findings.missing("path", &error.to_string()),
         }
         match self.hash(pid, &program) {
             Ok(hash) => unix_findings.add("sha256", &hash),
-            Err(error) => unix_findings.missing("sha256", &reason(&error)),
+            Err(error) => unix_findings.failed("sha256", &error),
         }
         let now = self.process_info.executable(pid)?.location;
         let is_same =
@@ -254,7 +309,10 @@ impl ProcessInspector {
         }
         if let Some(limit) = self.options.hash_size_max.filter(|limit| id.size > *limit) {
             let (size, text) = (id.size, "bytes, more than workload.hash_size_max");
-            return Err(io::Error::other(format!("it has {size} {text} ({limit})")));
+            return Err(io::Error::new(
+                io::ErrorKind::FileTooLarge,
+                format!("it has {size} {text} ({limit})"),
+            ));
         }
         if let Some(hash) = self.remembered(id) {
             return Ok(hash);

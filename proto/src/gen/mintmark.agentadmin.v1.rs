@@ -46,6 +46,9 @@ pub struct Status {
     /// configured brokers whose SPIFFE ID matches no entry of this agent
     #[prost(string, repeated, tag = "210")]
     pub unregistered_brokers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// a dependency failure that recently affected the attestation of a workload
+    #[prost(string, tag = "240")]
+    pub attestation_problem: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainRequest {

@@ -129,7 +129,12 @@ fn the_agent_outlasts_a_missing_frozen_or_restarted_bus() {
         let section = format!("\n[workload.systemd]\nsocket = {socket:?}\n");
         site.0.edit_config("agent", |text| text + &section);
         site.0.start("agent");
-        site.wait_until_served("/user/root", true);
+        wait_until("the agent names the cause", PATIENCE, || {
+            let text = site.run("x509 fetch").stderr;
+            String::from_utf8_lossy(&text)
+                .contains("bus is unavailable")
+                .then_some(())
+        });
         assert_fails(&site.run("doctor"), &["bus is unavailable"]);
 
         let has_unit = |site: &Site| stdout(&site.run("x509 fetch")).contains("a.test/web");
@@ -144,7 +149,7 @@ fn the_agent_outlasts_a_missing_frozen_or_restarted_bus() {
         let outside = stdout(&site.run("explain --pid 1 -o json"));
         assert!(!outside.contains("systemd:fragment_path") && !outside.contains("unavailable"));
         send_signal(systemd.bus.id(), "STOP");
-        assert!(!has_unit(&site), "other identities are still served");
+        assert_fails(&site.run("x509 fetch"), &["MM-2004", "no response within"]);
         assert!(stdout(&site.run(&explain)).contains("no response within"));
         send_signal(systemd.bus.id(), "CONT");
         assert!(has_unit(&site));

@@ -15,7 +15,21 @@ pub fn agent_findings(status: &Status, now: Timestamp, restart_command: &str) ->
         release_finding(DaemonRole::Agent, &status.version, restart_command),
     ];
     findings.extend(unregistered_broker(status));
+    findings.extend(attestation_problem(status));
     findings
+}
+
+/// Reports a dependency that failed when the agent last needed it for a workload.
+fn attestation_problem(status: &Status) -> Option<Finding> {
+    let problem = Some(&status.attestation_problem).filter(|text| !text.is_empty())?;
+    let finding = Finding::new(
+        "workloads",
+        Severity::Warning,
+        format!("the agent {problem}"),
+    )
+    .with_reason(super::workloads::OUTAGE_EFFECT)
+    .fix("restore this dependency, but leave the agent running: a restart closes the open streams");
+    Some(finding)
 }
 
 /// Checks that each configured broker has a registration entry, since a broker's identity determines which workloads it
@@ -131,6 +145,8 @@ mod tests {
         let refused = |s: &mut Status| s.refusal = "its keys are unknown".to_owned();
         assert_eq!(found(refused), [Ok, Critical, Ok]);
         assert_eq!(found(|s| s.version = "0.0.9".to_owned()), [Ok, Ok, Warning]);
+        let unchecked = |s: &mut Status| s.attestation_problem = "cannot check".to_owned();
+        assert_eq!(found(unchecked), [Ok, Ok, Ok, Warning]);
         let unregistered =
             |s: &mut Status| s.unregistered_brokers = vec!["spiffe://example.org/proxy".to_owned()];
         assert_eq!(found(unregistered), [Ok, Ok, Ok, Warning]);

@@ -7,6 +7,9 @@ use node_agent::Config;
 use node_agent::workload::WorkloadAttestors;
 use node_agent::workload::attestor::AttestorDependency;
 
+pub(super) const OUTAGE_EFFECT: &str =
+    "open streams keep their identities, but new callers that may need these selectors get none";
+
 /// Returns one finding per attestor that depends on an external service.
 pub async fn check_attestor_dependencies(config: &Config, context: &Context) -> Vec<Finding> {
     let workloads = WorkloadAttestors::from_options(&context.host, &config.workload);
@@ -18,7 +21,7 @@ fn finding(source: AttestorDependency) -> Finding {
     let finding = match source.problem {
         None => Finding::ok(source.kind, format!("{} is reachable", source.name)),
         Some(problem) => Finding::new(source.kind, Severity::Critical, problem.description)
-            .with_reason("workloads that need selectors of this type get no new identity")
+            .with_reason(OUTAGE_EFFECT)
             .fix(problem.advice),
     };
     finding.about("agent")

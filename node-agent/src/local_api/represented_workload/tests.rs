@@ -44,15 +44,15 @@ impl WorkloadAttestor for RecreatedPodAttestor {
 async fn bra_46_a_pod_that_was_named_is_not_followed_by_its_successor() {
     let node = RecreatedPodAttestor(Arc::new(Mutex::new("first".to_owned())));
     let workload_attestors = WorkloadAttestors::new(vec![Box::new(node.clone())]);
-    let mut workload = ResolvedWorkload::Pod(PodReference {
+    let mut pod = PodReference {
         uid: None,
         key: Some(PodKey {
             namespace: "shop".to_owned(),
             name: "web-1".to_owned(),
         }),
-    });
-    workload.attest(&workload_attestors).await.unwrap();
-    let watching = workload.clone();
+    };
+    attest_pod(&mut pod, &workload_attestors).await.unwrap();
+    let watching = ResolvedWorkload::Pod(pod.clone());
     let ended = watching.wait_until_ended(&workload_attestors);
     let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
     assert!(ended.is_err(), "it is still there");
@@ -60,6 +60,6 @@ async fn bra_46_a_pod_that_was_named_is_not_followed_by_its_successor() {
     let begun = tokio::time::Instant::now();
     watching.wait_until_ended(&workload_attestors).await;
     assert!(begun.elapsed() < Duration::from_secs(5));
-    let again = workload.attest(&workload_attestors).await.unwrap_err();
+    let again = attest_pod(&mut pod, &workload_attestors).await.unwrap_err();
     assert_eq!(again.code(), Code::NotFound);
 }

@@ -179,7 +179,7 @@ async fn an_engine_that_starts_again_takes_no_identity_away() {
     *other.status.lock() = StatusCode::INTERNAL_SERVER_ERROR;
     let attested = other.attest().await;
     assert!(attested.selectors.is_empty());
-    assert!(attested.unreadable[0].reason.contains("returned 500"));
+    assert!(attested.unchecked[0].reason.contains("returned 500"));
 }
 
 #[tokio::test(start_paused = true)]

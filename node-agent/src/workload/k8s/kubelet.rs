@@ -15,7 +15,7 @@ use mintmark_runtime::{Host, error_text::describe_with_causes, http::client::Htt
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use super::{CONTAINER_WAIT_TIMEOUT, pods::Pods};
+use super::{KUBELET_WAIT_TIMEOUT, pods::Pods};
 use crate::{code, workload::attestor::DependencyProblem};
 
 /// How long a response is reused.
@@ -138,11 +138,11 @@ impl KubeletClient {
                     let problem = problem(&name, &error);
                     if last.fails_since.is_none() {
                         let problem = problem.text();
-                        tracing::warn!(code = %code::CALLER_NOT_ATTESTED, problem, "new pods get no k8s selectors");
+                        tracing::warn!(code = %code::CALLER_NOT_ATTESTED, problem, "new pods cannot be attested");
                     }
                     let since = last.fails_since.get_or_insert_with(Instant::now);
                     let is_transient =
-                        is_transient(&error) && since.elapsed() < CONTAINER_WAIT_TIMEOUT;
+                        is_transient(&error) && since.elapsed() < KUBELET_WAIT_TIMEOUT;
                     PodListOutcome::NoAnswer {
                         problem,
                         is_transient,

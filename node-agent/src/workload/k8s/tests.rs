@@ -132,7 +132,10 @@ impl Node {
     async fn refusal(&self, pid: u32) -> String {
         let attested = self.attest(pid).await;
         assert!(attested.selectors.is_empty(), "{attested:?}");
-        attested.unreadable[0].reason.clone()
+        match attested.unchecked.first() {
+            Some(gap) => gap.to_string(),
+            None => attested.unreadable[0].reason.clone(),
+        }
     }
 
     fn requests(&self) -> usize {
@@ -253,7 +256,7 @@ async fn a_call_waits_half_a_minute_at_most_and_an_explanation_does_not_wait() {
         .attest(PID, AttestationSlot::default())
         .await
         .unwrap();
-    assert!(explained.unreadable[0].reason.contains("does not list"));
+    assert!(explained.unchecked[0].reason.contains("does not list"));
     assert!(begun.elapsed() < Duration::from_millis(100));
     assert!(node.refusal(PID).await.contains("does not list"));
     let waited = begun.elapsed();
@@ -297,7 +300,12 @@ async fn a_kubelet_that_refuses_is_named_at_once_and_takes_no_identity_away() {
     // A container that it never told of.
     node.put(7, UID, "f");
     let refusal = node.refusal(7).await;
-    for said in ["127.0.0.1:10250", "403 Forbidden: no right", "nodes/pods"] {
+    for said in [
+        "cannot check k8s",
+        "127.0.0.1:10250",
+        "403 Forbidden: no right",
+        "nodes/pods",
+    ] {
         assert!(refusal.contains(said), "{refusal}");
     }
     assert!(begun.elapsed() < Duration::from_secs(1));
