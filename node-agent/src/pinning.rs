@@ -332,7 +332,13 @@ impl PinnedTrustDomainKey {
         let Some(server) = servers.current() else {
             return false;
         };
-        let asked = self.statement(servers.channel(&server), self.pin(), min_epoch_and_sequence);
+        self.is_behind(servers.channel(&server), min_epoch_and_sequence)
+            .await
+    }
+
+    /// Like [`Self::is_server_behind`], for the server on a specific channel.
+    pub async fn is_behind(&self, channel: Channel, min_epoch_and_sequence: (u64, u64)) -> bool {
+        let asked = self.statement(channel, self.pin(), min_epoch_and_sequence);
         let answer = tokio::time::timeout(FRESHNESS_PROOF_TIMEOUT, asked).await;
         matches!(answer, Ok(Err(StatementError::Outdated)))
     }

@@ -35,6 +35,7 @@ use crate::{
     csr::KeyWithCsr,
     issuer::{IssueError, IssuedChain, SvidIssuer, X509Request},
     metrics::Metrics,
+    server_client::OUTAGE_RETRY_MAX,
     verify::{self, VerifiedChain},
 };
 
@@ -150,6 +151,11 @@ impl SvidRotation {
 
     fn plan(&self, planner: &mut RotationPlanner, requests_max: usize) -> RotationPlan {
         for (id, has_stream) in self.cache.take_request_changes() {
+            self.cache.with_progress(|progress| {
+                if let Some(attempt) = progress.attempts.get_mut(&id).filter(|_| has_stream) {
+                    shorten_backoff(attempt);
+                }
+            });
             planner.note_use(id, has_stream);
         }
         let (state, now) = (self.cache.current(), self.host.clock.now());
@@ -479,6 +485,7 @@ impl SvidRotation {
         if failed.is_empty() {
             return;
         }
+        let requested = self.cache.requested_entries();
         let mut problems: BTreeMap<String, usize> = BTreeMap::new();
         self.metrics
             .issue_failures
@@ -504,7 +511,7 @@ impl SvidRotation {
                 let problem = error.to_string();
                 let count = problems.entry(problem.clone()).or_insert(0);
                 *count = count.saturating_add(1);
-                let attempt = FailedIssuance {
+                let mut attempt = FailedIssuance {
                     failures,
                     is_renewal: renewing,
                     failed_at: now,
@@ -513,6 +520,14 @@ impl SvidRotation {
                     is_temporary: passing,
                     arrival_number: entry.arrival_number,
                 };
+                // An overloaded server needs the backoff, and each SVID that fails verification is an audit event.
+                let is_costly = matches!(
+                    error.code,
+                    tonic::Code::ResourceExhausted | tonic::Code::DataLoss
+                );
+                if requested.contains(&id) && !is_costly {
+                    shorten_backoff(&mut attempt);
+                }
                 progress.attempts.insert(id, attempt);
             }
         });
@@ -554,6 +569,14 @@ impl FailedSvid {
             error,
             passing,
         }
+    }
+}
+
+/// Retries sooner for a workload that is waiting without an SVID, since servers do not announce every recovery.
+fn shorten_backoff(attempt: &mut FailedIssuance) {
+    if attempt.is_temporary && !attempt.is_renewal {
+        let latest = attempt.failed_at.saturating_add(OUTAGE_RETRY_MAX);
+        attempt.retry_at = attempt.retry_at.min(latest);
     }
 }
 

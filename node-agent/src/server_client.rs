@@ -41,6 +41,8 @@ mod ranking;
 
 /// Maximum response size, large enough for the initial update of an agent with 100,000 entries of up to 2.5 KiB each.
 pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// Maximum delay between attempts that workloads depend on, so that service resumes within five seconds of an outage.
+pub const OUTAGE_RETRY_MAX: Duration = Duration::from_secs(3);
 /// How long a connection may be silent before the agent sends a ping.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(12);
 /// Timeout for a ping response. Disconnecting from a server that is merely slow would add a handshake to its load.
@@ -208,6 +210,31 @@ impl ServerClient {
                 self.connections_changed.wake();
                 (self.connect)(address)
             })
+        })
+    }
+
+    /// Opens an additional connection, which calls use only if the update stream moves to it.
+    #[must_use]
+    pub fn separate_connection(&self, address: &Address) -> Connection {
+        self.with(|known| known.connections.wrap(address, (self.connect)(address)))
+    }
+
+    /// Closes a connection that may be dead. The update stream's connection is kept, because the next call would
+    /// otherwise open a second connection to the same server.
+    pub fn close_unresponsive(&self, server: &Address) {
+        self.with(|known| {
+            if known.stream_server.as_ref() != Some(server) {
+                known.connections.close(server);
+            }
+        });
+    }
+
+    /// Returns true if the cluster has several servers, and this address does not identify one of them.
+    #[must_use]
+    pub fn may_be_load_balancer(&self, address: &Address) -> bool {
+        self.with(|known| {
+            let advertised = known.order.learned();
+            advertised.len() > 1 && advertised.iter().filter(|one| *one == address).count() != 1
         })
     }
 
@@ -383,13 +410,7 @@ impl ServerClient {
             ServerObservation::SlowerThanOtherServer => {
                 tracing::debug!(%server, "did not respond in time");
                 self.deprioritize(server);
-                // The connection may be dead. The update stream's connection is left for the keep-alive to check,
-                // because dropping it here would make the next call open a second connection to the same server.
-                self.with(|known| {
-                    if known.stream_server.as_ref() != Some(server) {
-                        known.connections.close(server);
-                    }
-                });
+                self.close_unresponsive(server);
             }
         }
     }

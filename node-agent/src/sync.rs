@@ -4,7 +4,7 @@
 //! A position is acknowledged only after all denials up to that position have been persisted. Updates older than the
 //! agent's state are rejected.
 
-use std::{sync::Arc, task::Poll, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use mintmark_identity::{entropy::draw_u64, tls::SvidSource as _, trust_domain::TrustDomain};
 use mintmark_proto::mintmark::agent::v1 as pb;
@@ -13,6 +13,7 @@ use mintmark_runtime::{
     Host,
     backoff::{Backoff, random_fraction},
     network::Address,
+    sleep::sleep_until_or_forever,
     task::periodic::LoopWaker,
 };
 use tokio::{
@@ -23,6 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
+use self::search::ServerSearch;
 use crate::{
     agent_svid::refusal::CurrentServerRefusal,
     cache::{
@@ -37,29 +39,21 @@ use crate::{
     },
     metrics::Metrics,
     pinning::{BundleRecheck, PinnedTrustDomainKey},
-    server_client::{CallFailure, Connection, ServerClient, agent_client},
+    server_client::{CallFailure, Connection, OUTAGE_RETRY_MAX, ServerClient, agent_client},
     server_tls::OwnSvid,
     trust::ServerTrust,
     verify,
 };
 
 pub mod convert;
+mod search;
 
 /// Capacity of the outgoing queue. Each acknowledgement supersedes the previous one.
 const OUTGOING_QUEUE_LEN: usize = 4;
 /// Timeout for the start of the server's response.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial jitter before agents connected to a stale server start searching for another server.
-const SERVER_SEARCH_JITTER: Duration = Duration::from_millis(500);
-/// Maximum delay between search attempts.
-const SERVER_SEARCH_RETRY_MAX: Duration = Duration::from_secs(5);
-/// How long to wait for another server to confirm that it is not stale, in addition to the round trips.
-const SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of round trips allowed for connecting, opening a stream and one retransmission.
-const SERVER_SEARCH_ROUND_TRIPS: u32 = 8;
-/// The backoff between attempts to open a stream.
+/// The initial backoff between attempts to open a stream.
 const RECONNECT_DELAY_FIRST: Duration = Duration::from_millis(100);
-const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Jitter window for the first reconnection attempt after a server fails. It is short because agents receive no denials
 /// while disconnected. A server that cannot keep up uses retry hints to stagger them further.
 const RECONNECT_SPREAD: Duration = Duration::from_secs(1);
@@ -159,7 +153,7 @@ fn tell_namesakes(before: &NodeAliases, now: &NodeAliases) {
 impl UpdateStream {
     /// Runs until the cancellation token fires, or until the agent is denied and does not re-attest.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut backoff = Backoff::new(RECONNECT_DELAY_FIRST, RECONNECT_DELAY_MAX);
+        let mut backoff = Backoff::new(RECONNECT_DELAY_FIRST, OUTAGE_RETRY_MAX);
         let mut next: Option<Box<OpenStream>> = None;
         let mut doubt = BundleRecheck::default();
         let (mut suspected, mut is_after_renewal) = (false, false);
@@ -311,8 +305,7 @@ impl UpdateStream {
                 .is_server_behind(&self.servers, self.seen())
                 .await
         {
-            self.cache.update(|state| state.deny(denial));
-            return SessionEnd::Denied;
+            return self.deny(denial);
         }
         end
     }
@@ -328,8 +321,9 @@ impl UpdateStream {
     /// Waits before the next attempt. If `asks` is set, fetches the bundle first and skips the delay if the bundle is
     /// new, since backoff is only meant for unavailable servers.
     async fn pause(&self, delay: Duration, asks: bool) {
+        let retry_at = Instant::now() + delay;
         if !asks || !self.learned_trust().await {
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep_until(retry_at).await;
         }
     }
 
@@ -406,7 +400,7 @@ impl UpdateStream {
         let renewed = this.own_svid.svid().filter(|_| is_after_renewal);
         let remaining = renewed.map(|svid| svid.validity().remaining(this.host.clock.now()));
         let servers = this.servers.for_renewal(remaining.unwrap_or_default());
-        let opening = servers.call_any(|server| this.open(server), judge);
+        let opening = servers.call_any(|server| this.open(this.servers.connection(&server)), judge);
         let opened = tokio::select! {
             opened = opening => opened,
             () = stop.cancelled() => return None,
@@ -421,8 +415,7 @@ impl UpdateStream {
         Some(opened)
     }
 
-    async fn open(&self, address: Address) -> Result<OpenStream, Status> {
-        let connection = self.servers.connection(&address);
+    async fn open(&self, connection: Connection) -> Result<OpenStream, Status> {
         let seen = {
             let state = self.cache.current();
             state.position.map(|at| (at, state.history_fingerprint))
@@ -451,6 +444,7 @@ impl UpdateStream {
                 .and_then(|seen| self.pinned_trust_domain_key.log_vkey_for_epoch(seen.epoch))
                 .unwrap_or_default(),
             host: self.host.machine_name().unwrap_or_default(),
+            wants_heartbeats: true,
         };
         let begin = pb::AgentMessage {
             body: Some(pb::agent_message::Body::Begin(begin)),
@@ -485,6 +479,7 @@ impl UpdateStream {
         // This server has received no acknowledgement yet, so repeat the last one.
         self.saved_cache_position.mark_changed();
         loop {
+            let silent_at = seeking.silent_at();
             tokio::select! {
                 message = session.incoming.message() => {
                     let end = match message {
@@ -517,7 +512,13 @@ impl UpdateStream {
                     self.acknowledge(&session, &mut acknowledged);
                 }
                 target = self.servers.next_move() => seeking.begin_move(self.clone(), target),
-                session = seeking.next() => return self.switch_to(session),
+                () = sleep_until_or_forever(silent_at) => {
+                    seeking.begin_after_silence(self.clone(), session.connection.address.clone());
+                }
+                found = seeking.next() => return match found {
+                    Ok(session) => self.switch_to(session),
+                    Err(denial) => self.deny(denial),
+                },
                 changed = self.svid_version.changed() => {
                     return if changed.is_err() { SessionEnd::Stopped } else { SessionEnd::NewIdentity };
                 }
@@ -600,6 +601,7 @@ impl UpdateStream {
         seeking: &mut ServerSearch,
     ) -> Option<SessionEnd> {
         let address = &session.connection.address;
+        seeking.observe(message.body.as_ref(), self, address);
         match message.body {
             Some(pb::server_message::Body::Update(update)) => {
                 let is_recent = |at: Instant| at.elapsed() < RESYNC_INTERVAL_MIN;
@@ -613,18 +615,21 @@ impl UpdateStream {
             }
             Some(pb::server_message::Body::Stale(stale)) => {
                 tracing::warn!(server = %address, seconds = stale.seconds, "the server is out of date");
-                self.metrics.quorum_reachable.set(0);
-                seeking.begin(self.clone(), address.clone());
                 None
             }
-            Some(pb::server_message::Body::Fresh(_)) => {
-                self.metrics.quorum_reachable.set(1);
-                seeking.stop();
-                None
-            }
-            // Ignore unknown messages from newer servers.
-            None => None,
+            // The body is empty for unknown messages from newer servers.
+            Some(pb::server_message::Body::Fresh(_) | pb::server_message::Body::Heartbeat(_))
+            | None => None,
         }
+    }
+
+    fn deny(&self, denial: AgentDenial) -> SessionEnd {
+        tracing::error!(
+            ?denial,
+            "the trust domain has denied this agent; dropping all SVIDs"
+        );
+        self.cache.update(|state| state.deny(denial));
+        SessionEnd::Denied
     }
 
     fn update(&self, update: pb::Update) -> Option<SessionEnd> {
@@ -641,12 +646,7 @@ impl UpdateStream {
                 let behind = "denied by a server with older state than this agent";
                 return Some(SessionEnd::Failed(Status::unavailable(behind)));
             }
-            tracing::error!(
-                ?denial,
-                "the trust domain has denied this agent; dropping all SVIDs"
-            );
-            self.cache.update(|state| state.deny(denial));
-            return Some(SessionEnd::Denied);
+            return Some(self.deny(denial));
         }
         if let Some(epoch) = self.begins_epoch(&update) {
             return Some(SessionEnd::Restored(epoch));
@@ -696,89 +696,6 @@ impl UpdateStream {
             ));
         }
         Ok(())
-    }
-
-    /// Repeatedly probes the other servers until it finds one that is not stale.
-    async fn seek(self, from: Address) -> Box<OpenStream> {
-        let mut backoff = Backoff::new(SERVER_SEARCH_JITTER, SERVER_SEARCH_RETRY_MAX);
-        loop {
-            let draw = draw_u64(self.host.entropy.as_ref());
-            tokio::time::sleep(backoff.next_delay(draw)).await;
-            for address in self.servers.addresses_in_order() {
-                if address == from {
-                    continue;
-                }
-                if let Some(session) = self.probe(address).await {
-                    return session;
-                }
-            }
-        }
-    }
-
-    /// Opens a stream and returns it if the server is not stale.
-    async fn probe(&self, address: Address) -> Option<Box<OpenStream>> {
-        let round_trip = self.servers.round_trip(&address).unwrap_or_default();
-        let limit = SERVER_SEARCH_TIMEOUT + round_trip * SERVER_SEARCH_ROUND_TRIPS;
-        let probe = async {
-            let mut session = self.open(address).await.ok()?;
-            let first = session.incoming.message().await.ok()??;
-            let stale = matches!(first.body, Some(pb::server_message::Body::Stale(_)) | None);
-            // The message has been consumed, so hand it to the session.
-            session.first = Some(first);
-            (!stale).then(|| Box::new(session))
-        };
-        tokio::time::timeout(limit, probe).await.ok()?
-    }
-}
-
-type Search = std::pin::Pin<Box<dyn Future<Output = Option<Box<OpenStream>>> + Send>>;
-
-/// Attempts to open a stream to a better server, while the current stream stays open.
-#[derive(Default)]
-struct ServerSearch {
-    /// A search for any server that is not stale. It continues until it finds one.
-    fresh: Option<Search>,
-    /// A single attempt to connect to a specific server.
-    target: Option<(Address, Search)>,
-}
-
-impl ServerSearch {
-    fn begin(&mut self, stream: UpdateStream, from: Address) {
-        self.fresh
-            .get_or_insert_with(|| Box::pin(async move { Some(stream.seek(from).await) }));
-    }
-
-    fn stop(&mut self) {
-        self.fresh = None;
-    }
-
-    fn begin_move(&mut self, stream: UpdateStream, target: Address) {
-        if self.target.as_ref().is_none_or(|(to, _)| *to != target) {
-            let address = target.clone();
-            let search: Search = Box::pin(async move { stream.probe(address).await });
-            self.target = Some((target, search));
-        }
-    }
-
-    async fn next(&mut self) -> Box<OpenStream> {
-        std::future::poll_fn(|context| {
-            if let Some((_, search)) = &mut self.target
-                && let Poll::Ready(found) = search.as_mut().poll(context)
-            {
-                self.target = None;
-                if let Some(session) = found {
-                    return Poll::Ready(session);
-                }
-            }
-            if let Some(search) = &mut self.fresh
-                && let Poll::Ready(Some(session)) = search.as_mut().poll(context)
-            {
-                self.fresh = None;
-                return Poll::Ready(session);
-            }
-            Poll::Pending
-        })
-        .await
     }
 }
 

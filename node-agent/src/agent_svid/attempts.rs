@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use mintmark_runtime::grpc::status::{describe_with_causes, is_unknown_authority};
-use mintmark_runtime::{backoff::Backoff, error_text};
+use mintmark_runtime::{
+    backoff::{Backoff, random_fraction},
+    error_text,
+};
 use tonic::Status;
 
 use super::{
     FatalAgentError, IdentityStep, RETRY_FIRST, RETRY_MAX, refusal::RefusalReason,
     store::IdentityStoreError,
 };
-use crate::{grpc_status::overload_delay, pinning::BundleRecheck};
+use crate::{grpc_status::overload_delay, pinning::BundleRecheck, server_client::OUTAGE_RETRY_MAX};
 
 /// Retry state: the backoff, and whether to fetch a new bundle first.
 #[derive(Debug)]
@@ -70,11 +73,21 @@ impl AttemptHistory {
             AttemptFailure::Overloaded(delay) => Some(RETRY_FIRST.max(*delay)),
             _ => None,
         };
+        // Until the agent has resumed, its workloads get neither SVIDs nor withdrawals.
+        let pause_max = match (step, &failure) {
+            (IdentityStep::Resume, AttemptFailure::Retryable(_)) => {
+                OUTAGE_RETRY_MAX / 2 + random_fraction(OUTAGE_RETRY_MAX / 2, jitter_seed)
+            }
+            _ => RETRY_MAX,
+        };
         let (reason, is_unverified_server) = failure.into_retry_reason()?;
         self.log_failure(step, &reason);
         // An attempt dropped by load shedding does not count as a failure. Otherwise the backoff would outlast the
         // overload, and repeated failures would make the agent open another connection to refetch the bundle.
-        Ok(hint.or_else(|| self.record_failure(is_unverified_server, jitter_seed)))
+        Ok(hint.or_else(|| {
+            let pause = self.record_failure(is_unverified_server, jitter_seed)?;
+            Some(pause.min(pause_max))
+        }))
     }
 
     /// Returns the delay before the next attempt, or `None` to fetch a new bundle immediately. Backoff applies only

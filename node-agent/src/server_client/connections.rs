@@ -39,13 +39,18 @@ impl Connections {
         address: &Address,
         open: impl FnOnce() -> Channel,
     ) -> Connection {
-        let connection = Connection {
-            address: address.clone(),
-            channel: self.get(address).unwrap_or_else(open),
-            generation: self.generation,
-        };
+        let connection = self.wrap(address, self.get(address).unwrap_or_else(open));
         self.keep(&connection);
         connection
+    }
+
+    /// Associates a channel with the agent's current SVID, without storing it.
+    pub(super) fn wrap(&self, address: &Address, channel: Channel) -> Connection {
+        Connection {
+            address: address.clone(),
+            channel,
+            generation: self.generation,
+        }
     }
 
     /// Stores this as the current connection to its server, unless it uses an outdated SVID.

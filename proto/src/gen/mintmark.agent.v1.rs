@@ -120,6 +120,9 @@ pub mod agent_message {
         /// the host name, for information only
         #[prost(string, tag = "7")]
         pub host: ::prost::alloc::string::String,
+        /// servers of release 0.4 ignore it
+        #[prost(bool, tag = "9")]
+        pub wants_heartbeats: bool,
     }
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Acknowledge {
@@ -143,7 +146,7 @@ pub mod agent_message {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
-    #[prost(oneof = "server_message::Body", tags = "1, 2, 3")]
+    #[prost(oneof = "server_message::Body", tags = "1, 2, 3, 4")]
     pub body: ::core::option::Option<server_message::Body>,
 }
 /// Nested message and enum types in `ServerMessage`.
@@ -157,6 +160,8 @@ pub mod server_message {
         Stale(super::Stale),
         #[prost(message, tag = "3")]
         Fresh(super::Fresh),
+        #[prost(message, tag = "4")]
+        Heartbeat(super::Heartbeat),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -166,6 +171,12 @@ pub struct Stale {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Fresh {}
+/// Follows the first update, and promises a message at least once per interval.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Heartbeat {
+    #[prost(uint32, tag = "1")]
+    pub interval_ms: u32,
+}
 /// The changes for this agent since the last update, or its complete state.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Update {

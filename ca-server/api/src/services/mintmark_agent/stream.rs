@@ -18,8 +18,10 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::agent::v1::server_message::Body;
 use mintmark_queries::entry_delta::entry_count_of_agent;
+use mintmark_runtime::sleep::sleep_until_or_forever;
 use mintmark_signer::issuance::batch::LoadShedder as _;
 use mintmark_state::State;
+use tokio::time::Instant;
 use tokio_stream::{Stream, StreamExt};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
@@ -35,6 +37,10 @@ pub type ServerStream =
 
 /// Retry delay for an agent that has too many streams. Keep-alives close dead streams within twice this delay.
 const STREAM_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The longest silence on a stream. An agent needs the rest of five seconds to get a withdrawal from another server.
+const HEARTBEAT_INTERVAL_MS: u32 = 3_000;
+/// Heartbeats are aligned to multiples of this period, so that an idle server wakes up once for many streams.
+const HEARTBEAT_ALIGNMENT_MS: u64 = 100;
 
 pub fn serve_push_stream(
     service: MintmarkAgentService,
@@ -52,22 +58,33 @@ pub fn serve_push_stream(
         messages,
     ));
     Box::pin(try_stream! {
-        let (mut session, mut outgoing) = opening.await?;
-        loop {
-            for body in outgoing {
-                yield message(body);
+            let (mut session, mut outgoing) = opening.await?;
+            loop {
+                if !outgoing.is_empty() {
+     session.schedule_heartbeat();
+    }
+                for body in outgoing {
+                    yield message(body);
+                }
+                // The response body only polls the stream again after it has forwarded the last slice.
+                session.large_update = None;
+                outgoing = match session.wait().await? {
+                    Wake::Change => Box::pin(session.next_messages()).await?,
+                    Wake::Heartbeat => vec![heartbeat()],
+                    Wake::End => break,
+                };
             }
-            // The response body only polls the stream again after it has forwarded the last slice.
-            session.large_update = None;
-            if !session.wait_for_change().await? {
-                break;
-            }
-            outgoing = Box::pin(session.next_messages()).await?;
-        }
-    })
+        })
 }
 
 type Outgoing = Vec<Body>;
+
+/// The reason that an idle stream woke up.
+enum Wake {
+    Change,
+    Heartbeat,
+    End,
+}
 
 struct Session {
     guard: RequestGuard,
@@ -83,6 +100,7 @@ struct Session {
     large_update: Option<LargeUpdatePermit>,
     /// Whether the agent has been notified of its ban or eviction.
     is_finished: bool,
+    heartbeat_at: Option<Instant>,
 }
 
 impl Session {
@@ -109,6 +127,7 @@ impl Session {
             told_stale: false,
             large_update: None,
             is_finished: false,
+            heartbeat_at: None,
         });
         // This is the only place where an agent can trigger a scan of all its entries on demand.
         let mut turn = session.guard.acquire_query_slot(&caller).await;
@@ -128,7 +147,10 @@ impl Session {
             }
             Err(error) => Err(error),
         };
-        let outgoing = session.messages_for(read)?;
+        let mut outgoing = session.messages_for(read)?;
+        if session.begin.wants_heartbeats && !session.is_finished {
+            outgoing.push(heartbeat());
+        }
         Ok((session, outgoing))
     }
 
@@ -153,20 +175,28 @@ impl Session {
         admitted.map_err(|_| self.guard.admission.shed(1).into())
     }
 
-    /// Records acknowledgements until the hub wakes this stream. Returns false if the stream has ended.
-    async fn wait_for_change(&mut self) -> Result<bool, Status> {
+    fn schedule_heartbeat(&mut self) {
+        let now_ms = self.guard.host.clock.now().unix_millis().unsigned_abs();
+        let delay_ms = u64::from(HEARTBEAT_INTERVAL_MS) - now_ms % HEARTBEAT_ALIGNMENT_MS;
+        let at = Instant::now() + Duration::from_millis(delay_ms);
+        self.heartbeat_at = self.begin.wants_heartbeats.then_some(at);
+    }
+
+    /// Records acknowledgements until there is something to send, or the stream ends.
+    async fn wait(&mut self) -> Result<Wake, Status> {
         while !self.is_finished {
             let incoming = tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return Err(ApiError::ShuttingDown.into()),
                 // Checked first, because the agent may send messages indefinitely.
-                () = self.subscription.wait_for_change() => return Ok(true),
+                () = self.subscription.wait_for_change() => return Ok(Wake::Change),
+                () = sleep_until_or_forever(self.heartbeat_at) => return Ok(Wake::Heartbeat),
                 incoming = self.messages.next() => incoming.transpose()?,
             };
             let Some(message) = incoming else { break };
             note(&self.guard, &self.agent, &self.begin, message)?;
         }
-        Ok(false)
+        Ok(Wake::End)
     }
 
     async fn next_messages(&mut self) -> Result<Outgoing, ApiError> {
@@ -261,6 +291,12 @@ async fn begin(
         true => Err(ApiError::ServerBehind.into()),
         false => Ok(begin),
     }
+}
+
+fn heartbeat() -> Body {
+    Body::Heartbeat(wire::Heartbeat {
+        interval_ms: HEARTBEAT_INTERVAL_MS,
+    })
 }
 
 fn message(body: Body) -> wire::ServerMessage {

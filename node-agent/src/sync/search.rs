@@ -1,0 +1,249 @@
+//! Searches for a healthy server while the agent's own server is stale or silent.
+//!
+//! The current stream stays open during a search, so a false alarm never disconnects the agent. A healthy server
+//! refuses the stream of an agent that has missed its ban or the revocation of its authority, so refusals are
+//! evaluated too.
+
+use std::{pin::Pin, task::Poll, time::Duration};
+
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use mintmark_identity::entropy::draw_u64;
+use mintmark_proto::mintmark::agent::v1::server_message::Body;
+use mintmark_runtime::{
+    backoff::Backoff, grpc::status::is_unknown_authority, network::Address,
+    sleep::sleep_until_or_forever,
+};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Status;
+
+use super::{OpenStream, UpdateStream};
+use crate::{
+    cache::state::AgentDenial,
+    grpc_status::{agent_denial, is_svid_rejected},
+    server_client::{Connection, OUTAGE_RETRY_MAX},
+};
+
+/// A search starts after 50 to 100% of this delay, so that a server's agents do not all connect elsewhere at once.
+const START_DELAY: Duration = Duration::from_millis(500);
+/// Delay between the probes of one round. They overlap, so that an unreachable server does not hide a healthy one.
+const PROBE_STAGGER: Duration = Duration::from_millis(200);
+/// How long to wait for another server to confirm that it is not stale, in addition to the round trips.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of round trips allowed for connecting, opening a stream and one retransmission.
+const PROBE_ROUND_TRIPS: u32 = 8;
+/// How long the remaining servers have to contradict a refusal.
+const CONTRADICTION_TIMEOUT: Duration = Duration::from_millis(300);
+/// How late a heartbeat may be before its server counts as silent.
+const HEARTBEAT_GRACE: Duration = Duration::from_millis(500);
+
+/// A stream to a better server, or the denial that the healthy servers reported instead.
+pub(super) type SearchResult = Result<Box<OpenStream>, AgentDenial>;
+
+type Search<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+enum ProbeOutcome {
+    Healthy(Box<OpenStream>),
+    Denied(AgentDenial),
+    /// The agent and the server may not trust the same authorities.
+    Unverified,
+    Unusable,
+}
+
+/// Tracks the health of the current stream, and tries to open a stream to a better server.
+#[derive(Default)]
+pub(super) struct ServerSearch {
+    is_stale: bool,
+    /// `None` if the server sends no heartbeats, as in release 0.4.
+    heartbeat_interval: Option<Duration>,
+    silent_at: Option<Instant>,
+    /// A search for any healthy server. It continues until it has a result.
+    any: Option<Search<SearchResult>>,
+    /// A single attempt to connect to a specific server.
+    target: Option<(Address, Search<ProbeOutcome>)>,
+}
+
+impl ServerSearch {
+    /// Records a message from the current server, and starts or stops the search accordingly.
+    pub(super) fn observe(&mut self, body: Option<&Body>, stream: &UpdateStream, from: &Address) {
+        let was_stale = self.is_stale;
+        let was_silent = self.heartbeat_interval.is_some() && self.silent_at.is_none();
+        match body {
+            Some(Body::Stale(_)) => self.is_stale = true,
+            Some(Body::Fresh(_)) => self.is_stale = false,
+            Some(Body::Heartbeat(heartbeat)) => {
+                let interval = Duration::from_millis(heartbeat.interval_ms.into());
+                self.heartbeat_interval = Some(interval);
+            }
+            Some(Body::Update(_)) | None => {}
+        }
+        let interval = self.heartbeat_interval;
+        self.silent_at = interval.map(|interval| Instant::now() + interval + HEARTBEAT_GRACE);
+        if self.is_stale == was_stale && !was_silent {
+            return;
+        }
+        let reachable = i64::from(!self.is_stale);
+        stream.metrics.quorum_reachable.set(reachable);
+        if self.is_stale {
+            self.any = Some(Box::pin(stream.clone().seek(from.clone(), false)));
+        } else {
+            self.any = None;
+            stream.rotation_waker.wake();
+        }
+    }
+
+    /// Returns when the current server will have missed a heartbeat.
+    pub(super) const fn silent_at(&self) -> Option<Instant> {
+        self.silent_at
+    }
+
+    /// Searches until the current server is heard again.
+    pub(super) fn begin_after_silence(&mut self, stream: UpdateStream, from: Address) {
+        tracing::info!(server = %from, "the server missed a heartbeat; looking for another server");
+        stream.metrics.quorum_reachable.set(0);
+        self.silent_at = None;
+        self.any = Some(Box::pin(stream.seek(from, true)));
+    }
+
+    pub(super) fn begin_move(&mut self, stream: UpdateStream, target: Address) {
+        if self.target.as_ref().is_none_or(|(to, _)| *to != target) {
+            let connection = stream.servers.connection(&target);
+            let search: Search<ProbeOutcome> =
+                Box::pin(async move { stream.probe(connection).await });
+            self.target = Some((target, search));
+        }
+    }
+
+    /// Waits for a result. Cancel safe.
+    pub(super) async fn next(&mut self) -> SearchResult {
+        std::future::poll_fn(|context| {
+            if let Some((_, search)) = &mut self.target
+                && let Poll::Ready(found) = search.as_mut().poll(context)
+            {
+                self.target = None;
+                if let ProbeOutcome::Healthy(session) = found {
+                    return Poll::Ready(Ok(session));
+                }
+            }
+            if let Some(search) = &mut self.any
+                && let Poll::Ready(result) = search.as_mut().poll(context)
+            {
+                self.any = None;
+                return Poll::Ready(result);
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+impl UpdateStream {
+    /// Probes the servers in rounds, until one of them serves or denies the agent.
+    async fn seek(self, from: Address, is_silent: bool) -> SearchResult {
+        let mut backoff = Backoff::new(START_DELAY, OUTAGE_RETRY_MAX);
+        let started_at = Instant::now();
+        let (mut round_at, mut unverified_rounds) = (started_at, 0_u32);
+        loop {
+            let draw = draw_u64(self.host.entropy.as_ref());
+            sleep_until(round_at + backoff.next_delay(draw)).await;
+            round_at = Instant::now();
+            let mut servers = self.servers.addresses_in_order();
+            servers.retain(|address| *address != from);
+            // A new connection to the same address helps if only the old one is broken, or if a load balancer picks
+            // another server. It costs a struggling server a handshake, so it is tried sparingly.
+            let may_be_broken = is_silent && started_at.elapsed() >= PROBE_TIMEOUT;
+            let may_be_balanced = self.servers.may_be_load_balancer(&from)
+                && backoff.consecutive_failures().is_power_of_two();
+            if may_be_broken || may_be_balanced {
+                servers.push(from.clone());
+            }
+            match self.probe_all(servers, &from).await {
+                ProbeOutcome::Healthy(session) => return Ok(session),
+                ProbeOutcome::Denied(denial) => return Err(denial),
+                ProbeOutcome::Unverified => {
+                    unverified_rounds = unverified_rounds.saturating_add(1);
+                    // The address may belong to another cluster, in which case no bundle will ever help.
+                    if unverified_rounds.is_power_of_two() {
+                        self.servers.deprioritize(&from);
+                        if self.learned_trust().await {
+                            backoff.reset();
+                        }
+                    }
+                }
+                ProbeOutcome::Unusable => {}
+            }
+        }
+    }
+
+    /// Returns the first healthy server. A refusal counts only if no server contradicts it.
+    async fn probe_all(&self, servers: Vec<Address>, from: &Address) -> ProbeOutcome {
+        let mut probes = FuturesUnordered::new();
+        let (mut delay, mut all_started_at) = (Duration::ZERO, Instant::now());
+        for address in servers {
+            all_started_at = Instant::now() + delay;
+            probes.push(async move {
+                sleep(delay).await;
+                let connection = match address == *from {
+                    true => self.servers.separate_connection(&address),
+                    false => self.servers.connection(&address),
+                };
+                self.probe(connection).await
+            });
+            delay += PROBE_STAGGER;
+        }
+        let (mut outcome, mut deadline) = (ProbeOutcome::Unusable, None::<Instant>);
+        loop {
+            let next = tokio::select! {
+                biased;
+                next = probes.next() => next,
+                () = sleep_until_or_forever(deadline) => None,
+            };
+            match next {
+                None => return outcome,
+                Some(healthy @ ProbeOutcome::Healthy(_)) => return healthy,
+                Some(denied @ ProbeOutcome::Denied(_)) => {
+                    outcome = denied;
+                    let asked_at = all_started_at.max(Instant::now());
+                    deadline = deadline.or(Some(asked_at + CONTRADICTION_TIMEOUT));
+                }
+                Some(ProbeOutcome::Unverified) if deadline.is_none() => {
+                    outcome = ProbeOutcome::Unverified;
+                }
+                Some(ProbeOutcome::Unverified | ProbeOutcome::Unusable) => {}
+            }
+        }
+    }
+
+    async fn probe(&self, connection: Connection) -> ProbeOutcome {
+        let (address, channel) = (connection.address.clone(), connection.channel.clone());
+        let round_trip = self.servers.round_trip(&address).unwrap_or_default();
+        let limit = PROBE_TIMEOUT + round_trip * PROBE_ROUND_TRIPS;
+        let status = match timeout(limit, self.open_if_healthy(connection)).await {
+            Ok(Ok(session)) => return ProbeOutcome::Healthy(session),
+            Ok(Err(status)) => status,
+            Err(_) => {
+                self.servers.close_unresponsive(&address);
+                return ProbeOutcome::Unusable;
+            }
+        };
+        let pinned = &self.pinned_trust_domain_key;
+        if let Some(denial) = agent_denial(&status)
+            && !pinned.is_behind(channel, self.seen()).await
+        {
+            ProbeOutcome::Denied(denial)
+        } else if is_unknown_authority(&status) || is_svid_rejected(&status) {
+            ProbeOutcome::Unverified
+        } else {
+            ProbeOutcome::Unusable
+        }
+    }
+
+    async fn open_if_healthy(&self, connection: Connection) -> Result<Box<OpenStream>, Status> {
+        let mut session = self.open(connection).await?;
+        // The session processes this message if the agent switches to it.
+        session.first = session.incoming.message().await?;
+        match session.first.as_ref().and_then(|first| first.body.as_ref()) {
+            Some(Body::Stale(_)) | None => Err(Status::unavailable("the server is out of date")),
+            Some(_) => Ok(Box::new(session)),
+        }
+    }
+}
