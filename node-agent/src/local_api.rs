@@ -21,26 +21,29 @@ use crate::{
         subscriptions::StateSubscription,
     },
     code, grpc_status,
-    issuer::SvidIssuer,
+    issuer::{IssueError, SvidIssuer},
     metrics::Metrics,
     workload::{WorkloadAttestors, attestor::AttestedProcess},
 };
 
+use self::push_policy::MessageContents;
 use self::represented_workload::{RepresentedWorkload, ResolvedWorkload};
 pub use self::stream_limiter::{StreamLimiter, StreamSlot};
 use self::undecided::ServedEntries;
 
 mod attestation;
+mod push_policy;
 pub mod represented_workload;
 mod stream_limiter;
 mod undecided;
 
-/// How long to delay the first message for SVIDs that are still being issued, if some SVIDs are already available.
-const PENDING_GRACE: Duration = Duration::from_secs(2);
-/// How long to delay the first message for the default identity, unless issuance has failed. Clients use the first SVID
-/// by default, so omitting it would give them the wrong identity. A caller with no SVIDs at all receives an error after
-/// this timeout.
-const DEFAULT_IDENTITY_GRACE: Duration = Duration::from_secs(10);
+/// How long a new caller waits for its SVIDs before it receives an error. This outlasts an election or a restart.
+pub const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a new caller checks for failed issuances, which do not wake any stream.
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of failed attempts after which an entry that the servers reject no longer holds back the caller's others. A
+/// single rejection may be a race with a rotation.
+const REJECTIONS_MIN: u32 = 3;
 
 /// How long a workload attestation remains valid for serving a response.
 const ATTESTATION_AGE_MAX: Duration = Duration::from_secs(1);
@@ -188,6 +191,34 @@ impl LocalApiState {
         }
     }
 
+    /// Returns the identities whose SVID is missing and still expected.
+    fn pending_svids<'a>(&self, identities: &'a [WorkloadIdentity]) -> Vec<&'a WorkloadIdentity> {
+        let is_rejected = |id: &EntryId| {
+            let failure = self.cache.last_failed_attempt(id);
+            failure.is_some_and(|last| !last.is_temporary && last.failures >= REJECTIONS_MIN)
+        };
+        let missing = identities.iter().filter(|one| one.svid.is_none());
+        missing
+            .filter(|one| !is_rejected(&one.entry.entry.id))
+            .collect()
+    }
+
+    /// Returns the status that tells a caller why it lacks an SVID.
+    #[must_use]
+    pub fn missing_svid_status(&self, identities: &[WorkloadIdentity]) -> Status {
+        let mut missing = identities.iter().filter(|one| one.svid.is_none());
+        let failure = missing.find_map(|one| self.cache.last_failed_attempt(&one.entry.entry.id));
+        let problem = failure.map_or_else(|| IssueError::no_answer().message, |last| last.problem);
+        grpc_status::svid_not_ready(&problem)
+    }
+
+    /// Returns the status that ends streams when the agent stops. Callers must not mistake a ban for a restart.
+    #[must_use]
+    pub fn shutdown_status(&self) -> Status {
+        let denial = self.cache.current().denial;
+        denial.map_or_else(grpc_status::shutting_down, grpc_status::agent_denied)
+    }
+
     fn tell_of_no_identity(&self, peer: &UnixPeer) {
         if self
             .caller_log_limiter
@@ -243,7 +274,9 @@ struct StateFollower<R: MessageRenderer> {
     render: R,
     changes: StateSubscription,
     want: Option<SvidRequestGuard>,
-    last: Option<(R::Message, Vec<String>)>,
+    last: Option<(R::Message, MessageContents)>,
+    /// Since when the next message has been delayed, and for how long.
+    delayed: Option<(tokio::time::Instant, Duration)>,
     opened_at: tokio::time::Instant,
     splay: Duration,
     _slot: StreamSlot,
@@ -252,7 +285,7 @@ struct StateFollower<R: MessageRenderer> {
 enum RenderOutcome<M> {
     Nothing,
     Waiting(tokio::time::Instant),
-    Message(M, Vec<String>),
+    Message(M, MessageContents),
 }
 
 impl<R: MessageRenderer> StateFollower<R> {
@@ -267,6 +300,7 @@ impl<R: MessageRenderer> StateFollower<R> {
             changes,
             want: None,
             last: None,
+            delayed: None,
             opened_at: now,
             splay,
             local_api,
@@ -281,15 +315,13 @@ impl<R: MessageRenderer> StateFollower<R> {
             match self.look()? {
                 RenderOutcome::Nothing => self.changed(None).await?,
                 RenderOutcome::Waiting(until) => self.changed(Some(until)).await?,
-                RenderOutcome::Message(message, serials) => {
+                RenderOutcome::Message(message, contents) => {
                     // Even the first message may have waited long enough for the attestation to be stale.
-                    let same = self.last.as_ref().map(|(_, before)| *before == serials);
-                    if (same.is_some() || self.caller.is_stale())
-                        && !self.may_push(same.unwrap_or(false)).await?
-                    {
+                    if (self.last.is_some() || self.caller.is_stale()) && !self.may_push().await? {
                         continue;
                     }
-                    self.last = Some((message.clone(), serials));
+                    self.last = Some((message.clone(), contents));
+                    self.delayed = None;
                     self.local_api.metrics.stream_messages_sent.inc();
                     return Ok(message);
                 }
@@ -301,69 +333,50 @@ impl<R: MessageRenderer> StateFollower<R> {
     fn look(&mut self) -> Result<RenderOutcome<R::Message>, Status> {
         let state = self.changes.read(self.caller.watched_selectors());
         let identities = self.local_api.identities_for(&state, &self.caller)?;
+        let mut contents = MessageContents::new(&state, &identities);
+        let mut pending = Vec::new();
         if self.render.needs_svids() {
             self.local_api.request_svids(&mut self.want, &identities);
-            if self.last.is_none() && identities.iter().all(|one| one.svid.is_none()) {
-                return self.wait_for_first_svid(&identities);
-            }
-            if let Some(until) = self.first_message_delay(&identities) {
-                return Ok(RenderOutcome::Waiting(until));
-            }
-        }
-        let Some(message) = self.render.render(&state, &identities)? else {
-            return Ok(RenderOutcome::Nothing);
-        };
-        if self.last.as_ref().is_some_and(|(last, _)| *last == message) {
-            return Ok(RenderOutcome::Nothing);
-        }
-        Ok(RenderOutcome::Message(message, serials(&identities)))
-    }
-
-    /// Closes the stream with the underlying error if issuance has been failing for longer than an election or restart
-    /// would take.
-    fn wait_for_first_svid(
-        &self,
-        identities: &[WorkloadIdentity],
-    ) -> Result<RenderOutcome<R::Message>, Status> {
-        let (cache, now) = (&self.local_api.cache, tokio::time::Instant::now());
-        let mut ids = identities.iter().map(|one| &one.entry.entry.id);
-        match ids.find_map(|id| cache.last_failed_attempt(id)) {
-            Some(failure) if now >= self.opened_at + DEFAULT_IDENTITY_GRACE => {
-                Err(grpc_status::svid_not_ready(&failure.problem))
-            }
-            // A failed issuance does not wake any stream.
-            _ => Ok(RenderOutcome::Waiting(now + PENDING_GRACE)),
-        }
-    }
-
-    /// Returns the time of the next check if the first message should be delayed for pending SVIDs.
-    fn first_message_delay(&self, identities: &[WorkloadIdentity]) -> Option<tokio::time::Instant> {
-        if self.last.is_some() || identities.iter().all(|one| one.svid.is_some()) {
-            return None;
-        }
-        let is_default_pending = identities.first().is_some_and(|first| {
-            let failure = self
-                .local_api
-                .cache
-                .last_failed_attempt(&first.entry.entry.id);
-            first.svid.is_none() && failure.is_none()
-        });
-        let grace = if is_default_pending {
-            DEFAULT_IDENTITY_GRACE
+            pending = self.local_api.pending_svids(&identities);
         } else {
-            PENDING_GRACE
+            contents.svids.clear();
+        }
+        let message = self.render.render(&state, &identities)?;
+        let now = tokio::time::Instant::now();
+        let Some((last, sent)) = &self.last else {
+            // A partial set could give the caller another default identity.
+            return match message.filter(|_| pending.is_empty()) {
+                Some(message) => Ok(RenderOutcome::Message(message, contents)),
+                None if now < self.opened_at + FIRST_MESSAGE_TIMEOUT => {
+                    Ok(RenderOutcome::Waiting(now + FAILURE_CHECK_INTERVAL))
+                }
+                None => Err(self.local_api.missing_svid_status(&identities)),
+            };
         };
-        let (now, deadline) = (tokio::time::Instant::now(), self.opened_at + grace);
-        // A failed issuance does not wake any stream.
-        (now < deadline).then(|| deadline.min(now + PENDING_GRACE))
+        let delay = sent.delay_before(&contents, &identities, &pending, self.splay);
+        let Some(delay) = delay.filter(|_| message.as_ref() != Some(last)) else {
+            self.delayed = None;
+            return Ok(RenderOutcome::Nothing);
+        };
+        let running = self.delayed.filter(|(_, before)| *before == delay);
+        let since = running.map_or(now, |(since, _)| since);
+        self.delayed = Some((since, delay));
+        match message {
+            _ if now < since + delay => Ok(RenderOutcome::Waiting(since + delay)),
+            Some(message) => Ok(RenderOutcome::Message(message, contents)),
+            // A message cannot be empty, so only an error can withdraw the last SVID.
+            None if sent.has_withdrawn_svid(&identities) => Err(self.caller.no_identity()),
+            None => {
+                // The replacements may arrive one by one.
+                self.delayed = None;
+                Ok(RenderOutcome::Nothing)
+            }
+        }
     }
 
-    /// Re-attests the process before a push, since it may have exited or executed another program. Pushes that contain
-    /// no new SVID are delayed by the splay. Returns true if the rendered message is still current.
-    async fn may_push(&mut self, same_svids: bool) -> Result<bool, Status> {
-        if same_svids && !self.splay.is_zero() {
-            tokio::time::sleep(self.splay).await;
-        }
+    /// Re-attests the process before a push, since it may have exited or executed another program. Returns true if the
+    /// rendered message is still current.
+    async fn may_push(&mut self) -> Result<bool, Status> {
         let before = self.caller.clone();
         self.local_api.reattest_caller(&mut self.caller).await?;
         let is_same = before.all_selectors() == self.caller.all_selectors();
@@ -375,16 +388,9 @@ impl<R: MessageRenderer> StateFollower<R> {
             () = self.changes.changed() => Ok(()),
             rechecked = self.local_api.recheck_caller(&mut self.caller) => rechecked,
             () = sleep_until_or_forever(until) => Ok(()),
-            () = self.local_api.drain.wait_for_start() => Err(grpc_status::shutting_down()),
+            () = self.local_api.drain.wait_for_start() => Err(self.local_api.shutdown_status()),
         }
     }
-}
-
-fn serials(identities: &[WorkloadIdentity]) -> Vec<String> {
-    let svids = identities
-        .iter()
-        .filter_map(|identity| identity.svid.as_ref());
-    svids.map(|svid| svid.serial.clone()).collect()
 }
 
 #[cfg(test)]

@@ -234,6 +234,13 @@ pub struct WorkloadIdentity {
     pub svid: Option<Arc<CachedSvid>>,
 }
 
+impl WorkloadIdentity {
+    #[must_use]
+    pub fn has_id(&self, id: &SpiffeId) -> bool {
+        self.entry.entry.spiffe_id == *id
+    }
+}
+
 impl AgentState {
     /// Creates the empty state that precedes the first update.
     #[must_use]

@@ -105,6 +105,13 @@ impl SvidIssuer for Nobody {
     }
 }
 
+fn serials(identities: &[WorkloadIdentity]) -> Vec<String> {
+    let svids = identities
+        .iter()
+        .filter_map(|identity| identity.svid.as_ref());
+    svids.map(|svid| svid.serial.clone()).collect()
+}
+
 /// Shows serials of SVIDs, and the number of bundles.
 struct Serials;
 
@@ -306,16 +313,14 @@ async fn a_first_message_waits_for_missing_svids_but_not_for_ever() {
     );
     let mut impatient = scene.stream().await;
     let begun = tokio::time::Instant::now();
-    assert_eq!(next(&mut impatient).await.unwrap().0, ["app-100"]);
-    assert_eq!(begun.elapsed(), PENDING_GRACE);
+    let end = impatient.next().await.unwrap().unwrap_err();
+    assert_eq!(end.code(), Code::Unavailable, "never a partial set");
+    assert_eq!(begun.elapsed(), FIRST_MESSAGE_TIMEOUT);
     scene
         .surface
         .cache
         .update(|state| put_svid(state, cached_svid(&late, 170, 500, 1_100)));
-    assert_eq!(
-        next(&mut impatient).await.unwrap().0,
-        ["app-100", "late-170"]
-    );
+    assert_eq!(next(&mut patient).await.unwrap().0, ["app-100", "late-170"]);
     drop((patient, impatient));
     assert!(scene.surface.cache.requested_entries().is_empty());
 }
@@ -415,14 +420,14 @@ async fn a_process_that_cannot_be_attested_does_not_fill_the_log() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_first_message_waits_longer_for_the_default_identity_unless_its_issuance_failed() {
+async fn a_first_message_waits_for_the_default_identity_unless_servers_reject_it() {
     let scene = Scene::new();
     let mut oldest = entry("oldest", "/oldest", &["unix:uid:7"]);
     oldest.created_at = at_second(1);
     let cache = &scene.surface.cache;
     cache.update(|state| state.put_entry(oldest.clone(), Some(true), at_second(160)));
     let mut stream = scene.stream().await;
-    let early = tokio::time::timeout(3 * PENDING_GRACE, stream.next()).await;
+    let early = tokio::time::timeout(6 * FAILURE_CHECK_INTERVAL, stream.next()).await;
     assert!(early.is_err());
     cache.update(|state| put_svid(state, cached_svid(&oldest, 170, 500, 1_100)));
     let both = next(&mut stream).await.unwrap().0;
@@ -430,17 +435,17 @@ async fn a_first_message_waits_longer_for_the_default_identity_unless_its_issuan
 
     cache.update(|state| state.drop_svid(&oldest.id));
     let failure = crate::cache::rotation_plan::FailedIssuance {
-        failures: 1,
+        failures: REJECTIONS_MIN,
         is_renewal: false,
         failed_at: at_second(150),
         retry_at: at_second(151),
         problem: String::new(),
-        is_temporary: true,
+        is_temporary: false,
         arrival_number: 0,
     };
     cache.with_progress(|progress| progress.attempts.insert(oldest.id, failure));
-    let mut offline = scene.stream().await;
-    assert_eq!(next(&mut offline).await.unwrap().0, ["app-100"]);
+    let mut rejected = scene.stream().await;
+    assert_eq!(next(&mut rejected).await.unwrap().0, ["app-100"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -461,7 +466,7 @@ async fn a_caller_without_any_svid_learns_why_issuance_keeps_failing() {
     };
     cache.with_progress(|progress| progress.attempts.insert(app, failure));
     let mut stream = scene.stream().await;
-    let early = tokio::time::timeout(3 * PENDING_GRACE, stream.next()).await;
+    let early = tokio::time::timeout(6 * FAILURE_CHECK_INTERVAL, stream.next()).await;
     assert!(early.is_err(), "a short outage is waited out");
     let end = next(&mut stream).await.unwrap_err();
     assert_eq!(end.code(), Code::Unavailable);
