@@ -17,6 +17,8 @@ use crate::{cache::state::AgentDenial, code};
 pub const SVID_SUPERSEDED_CODE: &str = "MM-1106";
 /// Error code for an agent SVID that the server cannot verify.
 const SVID_UNVERIFIABLE_CODE: &str = "MM-1104";
+/// Error code for a caller that presented no SVID.
+const UNAUTHENTICATED_CODE: &str = "MM-1101";
 /// The error code returned when a server sheds a request.
 const OVERLOADED_CODE: &str = "MM-1311";
 /// Upper limit on retry hints, so that a faulty server cannot delay an agent indefinitely.
@@ -69,6 +71,13 @@ pub fn is_svid_rejected(status: &Status) -> bool {
 #[must_use]
 pub fn is_svid_unverifiable(status: &Status) -> bool {
     mintmark_error_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
+}
+
+/// Returns true if the server refused a call because the agent's own SVID is missing, expired or outdated. That says
+/// nothing about the rights of a workload.
+#[must_use]
+pub fn is_about_agent_svid(status: &Status) -> bool {
+    is_svid_rejected(status) || mintmark_error_code(status).as_deref() == Some(UNAUTHENTICATED_CODE)
 }
 
 /// Extracts the Mintmark error code from a status.

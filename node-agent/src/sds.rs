@@ -22,6 +22,7 @@ use self::{
 };
 use crate::{grpc_status, local_api::MessageStream, workload_secrets::SecretFetcher};
 
+mod placeholder;
 pub mod secrets;
 mod stream;
 

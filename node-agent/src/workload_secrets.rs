@@ -16,10 +16,9 @@ use mintmark_runtime::request_id::RequestId;
 use tonic::{Code, Request, Response, Status, service::interceptor::InterceptedService};
 
 use crate::{
-    cache::subscriptions::StateSubscription,
     code, grpc_status,
     local_api::{AttestedCaller, LocalApiState, MessageStream},
-    server_client::ServerClient,
+    server_client::{OUTAGE_RETRY_MAX, ServerClient},
     workload_api::check_workload_api_header,
 };
 
@@ -70,9 +69,16 @@ impl SecretFetcher {
                 let request = request.clone();
                 async move { client.fetch_secret(id.attach_to(request)).await }
             });
-            let answer = answer
-                .await
-                .map_err(|status| secret_refused(name, &status, id))?;
+            let answer = tokio::select! {
+                biased;
+                // An unresponsive server must not delay a withdrawal.
+                lost = self.wait_for_lost_entry(caller, &asked) => {
+                    lost?;
+                    continue;
+                }
+                answer = answer => answer,
+            };
+            let answer = answer.map_err(|status| secret_refused(name, &status, id))?;
             let answer = answer.into_inner();
             let version = answer.version.unwrap_or_default();
             if current_version == Some(version) {
@@ -87,28 +93,26 @@ impl SecretFetcher {
         }
     }
 
-    /// Waits for [`SECRET_POLL_INTERVAL`], but fails as soon as the caller has no identity. Otherwise a banned agent
-    /// would exit before the next poll, and its callers would assume a restart and keep their secrets.
-    async fn wait_for_next_poll(
+    /// Waits until one of these entries no longer matches, which may withdraw the secrets that it was granted.
+    /// Fails if the caller has no identity left, or the agent stops.
+    async fn wait_for_lost_entry(
         &self,
         caller: &mut AttestedCaller,
-        changes: &mut StateSubscription,
+        entries: &[EntryId],
     ) -> Result<(), Status> {
-        let next_poll = tokio::time::Instant::now() + SECRET_POLL_INTERVAL;
-        let mut is_shutting_down = false;
+        let mut changes = self.local_api.cache.subscribe(caller.watched_selectors());
         loop {
-            let state = changes.read(caller.watched_selectors());
-            match self.local_api.identities_for(&state, caller) {
-                Err(status) if !may_keep_secret_after(&status) => return Err(status),
-                _ if is_shutting_down => return Err(grpc_status::shutting_down()),
-                _ => drop(state),
+            changes.read(caller.watched_selectors());
+            match self.current_entry_ids(caller) {
+                Ok(now) if entries.iter().all(|id| now.contains(id)) => {}
+                Err(status) if may_keep_secret_after(&status) => {}
+                lost => return lost.map(drop),
             }
             tokio::select! {
                 biased;
-                _ = self.local_api.drain.wait_for_start() => is_shutting_down = true,
-                () = tokio::time::sleep_until(next_poll) => return Ok(()),
+                () = self.local_api.drain.wait_for_start() => return Err(self.local_api.shutdown_status()),
                 () = changes.changed() => {}
-                rechecked = self.local_api.recheck_caller(caller) => rechecked?,
+                rechecked = Box::pin(self.local_api.recheck_caller(caller)) => rechecked?,
             }
         }
     }
@@ -118,6 +122,14 @@ impl SecretFetcher {
         if caller.is_stale() {
             self.local_api.reattest_caller(caller).await?;
         }
+        self.current_entry_ids(caller)
+    }
+
+    /// Returns the entries that match the process as it was last attested.
+    pub(crate) fn current_entry_ids(
+        &self,
+        caller: &AttestedCaller,
+    ) -> Result<Vec<EntryId>, Status> {
         let state = self.local_api.cache.current();
         let identities = self.local_api.identities_for(&state, caller)?;
         let ids = identities.iter().map(|one| one.entry.entry.id.clone());
@@ -146,7 +158,7 @@ fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
         Code::PermissionDenied | Code::NotFound | Code::InvalidArgument
     );
     let name: String = name.chars().take(100).collect();
-    if is_refused {
+    if is_refused && !grpc_status::is_about_agent_svid(status) {
         let text = format!(
             "no secret {name:?} for this workload; grant it to an entry with `mintmark secret allow`"
         );
@@ -198,19 +210,24 @@ impl WorkloadSecrets for WorkloadSecretsService {
         let (fetcher, name) = (self.0.clone(), message.name);
         let mut caller = fetcher.local_api.attest_caller(&extensions).await?;
         let slot = fetcher.local_api.streams.open(caller.uid())?;
+        let mut entries = fetcher.current_entry_ids(&caller)?;
         // If the request fails immediately, return the error without opening a stream.
         let first = fetcher.fetch(&mut caller, &name, None).await?;
         Ok(Response::new(Box::pin(async_stream::try_stream! {
             let _slot = slot;
             let (mut next, mut held) = (first, None);
-            let mut changes = fetcher.local_api.cache.subscribe(caller.watched_selectors());
+            let mut interval = SECRET_POLL_INTERVAL;
             loop {
                 if let Some(secret) = next {
                     held = Some(secret.version);
                     yield WatchSecretResponse { value: secret.value.expose().to_vec() };
                 }
-                fetcher.wait_for_next_poll(&mut caller, &mut changes).await?;
-                next = match fetcher.fetch(&mut caller, &name, held).await {
+                let lost = fetcher.wait_for_lost_entry(&mut caller, &entries);
+                tokio::time::timeout(interval, lost).await.unwrap_or(Ok(()))?;
+                entries = fetcher.current_entry_ids(&caller).unwrap_or_default();
+                let fetched = fetcher.fetch(&mut caller, &name, held).await;
+                interval = if fetched.is_ok() { SECRET_POLL_INTERVAL } else { OUTAGE_RETRY_MAX };
+                next = match fetched {
                     Err(status) if may_keep_secret_after(&status) => None,
                     fetched => fetched?,
                 };

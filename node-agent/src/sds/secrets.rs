@@ -2,7 +2,7 @@
 //!
 //! The names are the same as in SPIRE: a SPIFFE ID, `default`, a trust domain ID, `ROOTCA` and `ALL`. An empty list
 //! requests all of the caller's identities and bundles, and `secret:NAME` requests a workload secret. Envoy receives
-//! exactly what the Workload API would give the same process, and an unknown name is an error.
+//! exactly what the Workload API would give the same process.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ const SPIFFE_VALIDATOR: &str = "envoy.tls.cert_validator.spiffe";
 const DISABLE_KEY: &str = "disable_spiffe_cert_validation";
 
 /// The resource name prefix for workload secrets.
-const WORKLOAD_SECRET_PREFIX: &str = "secret:";
+pub(super) const WORKLOAD_SECRET_PREFIX: &str = "secret:";
 
 /// The prefix of Istio's names for certificates in files, such as `file-root:system` and `file-cert:PATH~PATH`.
 const ISTIO_FILE_PREFIX: &str = "file-";
@@ -62,6 +62,34 @@ impl Default for SdsResourceNames {
         }
     }
 }
+
+/// The type of secret that a resource name refers to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ResourceKind {
+    Certificate,
+    ValidationContext,
+    WorkloadSecret,
+}
+
+impl SdsResourceNames {
+    pub(super) fn kind_of(&self, name: &str) -> Option<ResourceKind> {
+        let has_path = name.strip_prefix("spiffe://").map(|id| id.contains('/'));
+        if name.starts_with(WORKLOAD_SECRET_PREFIX) {
+            Some(ResourceKind::WorkloadSecret)
+        } else if name == self.bundle || name == self.all_bundles || has_path == Some(false) {
+            Some(ResourceKind::ValidationContext)
+        } else {
+            (name == self.svid || has_path == Some(true)).then_some(ResourceKind::Certificate)
+        }
+    }
+
+    pub(super) const fn uses_spiffe_validator(&self, envoy: EnvoyFeatures) -> bool {
+        envoy.spiffe_validator && !self.disable_spiffe_validator
+    }
+}
+
+/// The requested resources that a caller is entitled to, by name. The value is `None` while it is being obtained.
+pub(super) type EntitledSecrets = BTreeMap<String, Option<Secret>>;
 
 /// An Envoy's capabilities, taken from its first request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -120,11 +148,15 @@ impl RequestedSecrets {
         (self.0.is_empty() || !others.is_empty()).then_some(Self(others))
     }
 
+    pub(super) const fn names(&self) -> &BTreeSet<String> {
+        &self.0
+    }
+
     fn has(&self, name: &str) -> bool {
         self.0.contains(name)
     }
 
-    fn everything(&self) -> bool {
+    pub(super) fn everything(&self) -> bool {
         self.0.is_empty()
     }
 }
@@ -142,68 +174,44 @@ pub fn check_type(type_url: &str) -> Result<(), Status> {
     ))
 }
 
-/// Builds the secrets for a request. Returns `None` while the bundle or a required SVID is not available yet.
-///
-/// # Errors
-/// Returns `InvalidArgument` if a name is unknown or not available to this caller.
-pub fn build_secrets(
+/// Builds the requested certificates and validation contexts. Returns `None` while the bundle is not available yet.
+pub(super) fn build_secrets(
     state: &AgentState,
     identities: &[WorkloadIdentity],
     requested_secrets: &RequestedSecrets,
     names: &SdsResourceNames,
     envoy: EnvoyFeatures,
-) -> Result<Option<Vec<Secret>>, Status> {
+) -> Option<EntitledSecrets> {
     let own = state.trust_bundle();
-    let Some(own) = own.filter(|bundle| has_certificates(bundle)) else {
-        return Ok(None);
-    };
-    let spiffe = envoy.spiffe_validator && !names.disable_spiffe_validator;
+    let own = own.filter(|bundle| has_certificates(bundle))?;
+    let spiffe = names.uses_spiffe_validator(envoy);
     let mut federated = state.federated_bundles(identities);
     federated.retain(|_, bundle| has_certificates(bundle));
-    let mut answered: BTreeSet<&str> = BTreeSet::new();
-    let mut secrets = Vec::new();
+    let mut secrets = EntitledSecrets::new();
     let all = requested_secrets.everything();
-    // Istio always requests `ROOTCA`, so Istio users configure that as the name for all bundles.
-    let wants_all_bundles = requested_secrets.has(&names.all_bundles) && spiffe;
     for (name, bundle) in bundle_names(own, &federated, names) {
-        if wants_all_bundles && name == names.all_bundles {
-            continue;
-        }
         if requested_secrets.has(&name) || (all && name != names.bundle) {
-            answered.extend(requested_secrets.0.get(&name).map(String::as_str));
-            secrets.push(validation(&name, &[bundle], spiffe));
+            let secret = validation(&name, &[bundle], spiffe);
+            secrets.insert(name, Some(secret));
         }
     }
-    if wants_all_bundles {
-        answered.insert(&names.all_bundles);
+    // Istio always requests `ROOTCA`, so Istio users configure that as the name for all bundles.
+    if requested_secrets.has(&names.all_bundles) && spiffe {
         let bundles: Vec<&Arc<Bundle>> = std::iter::once(own).chain(federated.values()).collect();
-        secrets.push(validation(&names.all_bundles, &bundles, true));
+        let secret = validation(&names.all_bundles, &bundles, true);
+        secrets.insert(names.all_bundles.clone(), Some(secret));
     }
-    for (position, identity) in identities.iter().enumerate() {
+    // The first identity with a name takes it.
+    for identity in identities {
         let id = identity.entry.entry.spiffe_id.as_str();
-        let mut as_names: Vec<&str> = Vec::new();
-        if (all || requested_secrets.has(id)) && !answered.contains(id) {
-            as_names.push(id);
-        }
-        if position == 0 && requested_secrets.has(&names.svid) {
-            as_names.push(&names.svid);
-        }
-        for name in as_names {
-            let Some(svid) = &identity.svid else {
-                return Ok(None);
-            };
-            secrets.push(certificate(name, svid));
-            answered.insert(name);
+        for name in [id, names.svid.as_str()] {
+            if requested_secrets.has(name) || (all && name == id) {
+                let build = || identity.svid.as_ref().map(|svid| certificate(name, svid));
+                secrets.entry(name.to_owned()).or_insert_with(build);
+            }
         }
     }
-    match requested_secrets
-        .0
-        .iter()
-        .find(|name| !answered.contains(name.as_str()))
-    {
-        None => Ok(Some(secrets)),
-        Some(unknown) => Err(unknown_name(unknown, names, spiffe)),
-    }
+    Some(secrets)
 }
 
 /// A federated bundle may contain only JWT keys. Envoy would either reject the entire secret that contains it, or
@@ -230,7 +238,7 @@ fn bundle_names<'a>(
     named
 }
 
-fn unknown_name(name: &str, names: &SdsResourceNames, spiffe: bool) -> Status {
+pub(super) fn unknown_name(name: &str, names: &SdsResourceNames, spiffe: bool) -> Status {
     let name: String = name.chars().take(100).collect();
     let text = if name == names.all_bundles && !spiffe {
         format!(
@@ -255,11 +263,9 @@ fn inline(bytes: Vec<u8>) -> Option<DataSource> {
     })
 }
 
-/// Wraps a workload secret as an Envoy generic secret.
-#[must_use]
-pub fn workload_secret(name: &str, value: &[u8]) -> Secret {
+pub(super) fn generic_secret(name: &str, value: &[u8]) -> Secret {
     Secret {
-        name: format!("{WORKLOAD_SECRET_PREFIX}{name}"),
+        name: name.to_owned(),
         r#type: Some(Type::GenericSecret(GenericSecret {
             secret: inline(value.to_vec()),
         })),
@@ -269,6 +275,10 @@ pub fn workload_secret(name: &str, value: &[u8]) -> Secret {
 fn certificate(name: &str, svid: &CachedSvid) -> Secret {
     let chain = pem::encode_certificates(&svid.chain);
     let key = pem::encode(pem::PRIVATE_KEY_LABEL, svid.key.expose());
+    tls_certificate(name, chain, key)
+}
+
+pub(super) fn tls_certificate(name: &str, chain: String, key: String) -> Secret {
     Secret {
         name: name.to_owned(),
         r#type: Some(Type::TlsCertificate(TlsCertificate {
@@ -278,16 +288,28 @@ fn certificate(name: &str, svid: &CachedSvid) -> Secret {
     }
 }
 
-fn anchors(bundle: &Bundle) -> Vec<u8> {
-    let anchors = bundle.x509.iter().map(|anchor| &anchor.certificate);
-    pem::encode_certificates(anchors).into_bytes()
+fn validation(name: &str, bundles: &[&Arc<Bundle>], spiffe: bool) -> Secret {
+    let anchors = bundles.iter().map(|bundle| {
+        let anchors = bundle.x509.iter().map(|anchor| &anchor.certificate);
+        (
+            bundle.trust_domain.to_string(),
+            pem::encode_certificates(anchors),
+        )
+    });
+    validation_context(name, anchors.collect(), spiffe)
 }
 
-fn validation(name: &str, bundles: &[&Arc<Bundle>], spiffe: bool) -> Secret {
+/// `anchors` lists trust domains with their certificates in PEM.
+pub(super) fn validation_context(
+    name: &str,
+    anchors: Vec<(String, String)>,
+    spiffe: bool,
+) -> Secret {
+    let anchors = anchors.into_iter();
     let context = if spiffe {
-        let trust_domains = bundles.iter().map(|bundle| ValidatorDomain {
-            name: bundle.trust_domain.to_string(),
-            trust_bundle: inline(anchors(bundle)),
+        let trust_domains = anchors.map(|(name, pem)| ValidatorDomain {
+            name,
+            trust_bundle: inline(pem.into_bytes()),
         });
         let config = SpiffeCertValidatorConfig {
             trust_domains: trust_domains.collect(),
@@ -300,7 +322,7 @@ fn validation(name: &str, bundles: &[&Arc<Bundle>], spiffe: bool) -> Secret {
             ..CertificateValidationContext::default()
         }
     } else {
-        let all = bundles.iter().flat_map(|bundle| anchors(bundle)).collect();
+        let all = anchors.flat_map(|(_, pem)| pem.into_bytes()).collect();
         CertificateValidationContext {
             trusted_ca: inline(all),
             ..CertificateValidationContext::default()

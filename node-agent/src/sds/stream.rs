@@ -3,10 +3,15 @@
 //! - A response is sent when the secrets or the requested names change, never because of an acknowledgement.
 //! - A request with an outdated nonce is ignored.
 //! - A stream without an identity waits for one.
+//! - A secret that Envoy holds and is no longer entitled to is overwritten with a `placeholder`. The stream stays
+//!   open, so that the secret returns with the entitlement.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use mintmark_identity::entropy::draw_bytes;
+use mintmark_identity::{entropy::draw_bytes, entry::EntryId, spiffe_id::SpiffeId};
 use mintmark_proto::any::to_any;
 use mintmark_proto::envoy::{
     extensions::transport_sockets::tls::v3::Secret,
@@ -17,24 +22,41 @@ use prost::Name;
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
+use super::placeholder::placeholder;
 use super::secrets::{
-    EnvoyFeatures, RequestedSecrets, SdsResourceNames, build_secrets, check_type, workload_secret,
+    EntitledSecrets, EnvoyFeatures, RequestedSecrets, ResourceKind, SdsResourceNames,
+    WORKLOAD_SECRET_PREFIX, build_secrets, check_type, generic_secret, unknown_name,
 };
 use crate::{
-    cache::{SvidRequestGuard, subscriptions::StateSubscription},
-    grpc_status,
-    local_api::{AttestedCaller, LocalApiState, MessageStream, StreamSlot},
+    cache::{
+        SvidRequestGuard,
+        state::{AgentState, WorkloadIdentity},
+        subscriptions::StateSubscription,
+    },
+    local_api::{AttestedCaller, FIRST_MESSAGE_TIMEOUT, LocalApiState, MessageStream, StreamSlot},
+    server_client::OUTAGE_RETRY_MAX,
     workload_secrets::{
         SECRET_POLL_INTERVAL, SecretFetcher, VersionedSecret, may_keep_secret_after,
     },
 };
 
+/// Limits the placeholders that a caller without an identity can make the agent generate. Envoy requests one name.
+const RESUMED_NAMES_MAX: usize = 16;
+
 /// Both directions of one stream.
 pub struct SdsStream {
     local_api: LocalApiState,
     fetcher: SecretFetcher,
-    /// Secrets stored on the servers, keyed by name.
-    held: BTreeMap<String, VersionedSecret>,
+    /// Secrets stored on the servers, keyed by name. The value is `None` if the servers refused the secret.
+    held: BTreeMap<String, Option<VersionedSecret>>,
+    /// The caller's entries at the last poll.
+    polled_entries: Vec<EntryId>,
+    /// The names that Envoy has received, on this stream or an earlier one.
+    delivered: BTreeSet<String>,
+    /// Kept so that each is sent only once.
+    placeholders: BTreeMap<String, Secret>,
+    /// The identity of the latest default certificate.
+    default_id: Option<SpiffeId>,
     /// When to next poll the servers for these secrets. `None` means immediately.
     next_check: Option<tokio::time::Instant>,
     caller: AttestedCaller,
@@ -70,6 +92,10 @@ impl SdsStream {
             local_api: fetcher.local_api.clone(),
             fetcher,
             held: BTreeMap::new(),
+            polled_entries: Vec::new(),
+            delivered: BTreeSet::new(),
+            placeholders: BTreeMap::new(),
+            default_id: None,
             next_check: None,
             caller,
             names,
@@ -82,15 +108,20 @@ impl SdsStream {
         }
     }
 
-    /// Serves responses until Envoy closes the stream or loses access.
+    /// Serves responses until Envoy closes the stream or the agent stops.
     pub fn run(
         mut self,
         mut requests: Streaming<DiscoveryRequest>,
     ) -> MessageStream<DiscoveryResponse> {
         Box::pin(async_stream::try_stream! {
             while self.event(&mut requests).await? {
+                // A banned agent stops at once, and must withdraw its secrets first.
+                let is_last = self.local_api.drain.is_started();
                 if let Some(response) = self.answer().await? {
                     yield response;
+                }
+                if is_last {
+                    Err::<(), _>(self.local_api.shutdown_status())?;
                 }
             }
         })
@@ -103,8 +134,9 @@ impl SdsStream {
         envoy: EnvoyFeatures,
     ) -> Result<DiscoveryResponse, Status> {
         self.asked = Some((requested_secrets, envoy));
+        let deadline = tokio::time::Instant::now() + FIRST_MESSAGE_TIMEOUT;
         loop {
-            let _identities = self
+            let identities = self
                 .local_api
                 .identities_for(&self.local_api.cache.current(), &self.caller)?;
             if let Some(response) = self.answer().await? {
@@ -113,7 +145,10 @@ impl SdsStream {
             tokio::select! {
                 () = self.changes.changed() => {}
                 () = sleep_until_or_forever(self.next_check) => {}
-                () = self.local_api.drain.wait_for_start() => return Err(grpc_status::shutting_down()),
+                () = tokio::time::sleep_until(deadline), if identities.iter().any(|one| one.svid.is_none()) => {
+                    return Err(self.local_api.missing_svid_status(&identities));
+                }
+                () = self.local_api.drain.wait_for_start() => return Err(self.local_api.shutdown_status()),
             }
         }
     }
@@ -128,7 +163,7 @@ impl SdsStream {
             () = self.changes.changed() => {}
             rechecked = self.local_api.recheck_caller(&mut self.caller) => rechecked?,
             () = sleep_until_or_forever(self.next_check) => {}
-            () = self.local_api.drain.wait_for_start() => return Err(grpc_status::shutting_down()),
+            () = self.local_api.drain.wait_for_start() => {}
         }
         Ok(true)
     }
@@ -158,6 +193,15 @@ impl SdsStream {
             None => EnvoyFeatures::from_node(request.node.as_ref()),
         };
         let wanted = RequestedSecrets::new(request.resource_names);
+        // An Envoy that reconnects reports the version that it still holds.
+        if self.asked.is_none() && !request.version_info.is_empty() {
+            self.delivered = wanted
+                .names()
+                .iter()
+                .take(RESUMED_NAMES_MAX)
+                .cloned()
+                .collect();
+        }
         if self
             .asked
             .as_ref()
@@ -174,7 +218,7 @@ impl SdsStream {
         let Some((wanted, envoy)) = self.asked.clone() else {
             return Ok(None);
         };
-        self.refresh_workload_secrets(&wanted).await?;
+        self.refresh_workload_secrets(&wanted).await;
         if !self.differs(&wanted, envoy)? {
             return Ok(None);
         }
@@ -194,6 +238,11 @@ impl SdsStream {
             nonce: nonce.clone(),
         };
         self.local_api.metrics.stream_messages_sent.inc();
+        self.delivered.retain(|name| wanted.names().contains(name));
+        self.delivered
+            .extend(secrets.iter().map(|secret| secret.name.clone()));
+        self.placeholders
+            .retain(|name, _| self.delivered.contains(name));
         self.sent = Some(SentResponse {
             nonce,
             requested_secrets: wanted,
@@ -202,40 +251,38 @@ impl SdsStream {
         Ok(Some(response))
     }
 
-    /// Fetches the requested secrets from the servers, if a poll is due.
-    async fn refresh_workload_secrets(
-        &mut self,
-        requested_secrets: &RequestedSecrets,
-    ) -> Result<(), Status> {
-        let now = tokio::time::Instant::now();
-        if self.next_check.is_some_and(|at| now < at) {
-            return Ok(());
-        }
+    /// Fetches the requested secrets from the servers, if a poll is due or the caller's entries have changed.
+    async fn refresh_workload_secrets(&mut self, requested_secrets: &RequestedSecrets) {
+        let names: BTreeSet<&str> = requested_secrets.workload_secrets().collect();
         // A secret that is no longer requested is not refreshed, so its withdrawal would go unnoticed.
-        self.held.retain(|held, _| {
-            requested_secrets
-                .workload_secrets()
-                .any(|name| name == held)
-        });
-        let mut is_any = false;
-        for name in requested_secrets.workload_secrets() {
-            is_any = true;
-            let held = self.held.get(name).map(|secret| secret.version);
-            match self.fetcher.fetch(&mut self.caller, name, held).await {
-                Ok(Some(secret)) => {
-                    self.held.insert(name.to_owned(), secret);
-                }
-                Ok(None) => {}
-                Err(status) if held.is_some() && may_keep_secret_after(&status) => {}
-                // As with a missing entry, the stream waits until access is granted.
-                Err(status) if self.sent.is_none() && waits_for(&status) => {
-                    self.held.remove(name);
-                }
-                Err(status) => return Err(status),
-            }
+        self.held.retain(|held, _| names.contains(held.as_str()));
+        if names.is_empty() {
+            return;
         }
-        self.next_check = is_any.then(|| now.checked_add(SECRET_POLL_INTERVAL).unwrap_or(now));
-        Ok(())
+        loop {
+            let now = tokio::time::Instant::now();
+            let entries = self
+                .fetcher
+                .current_entry_ids(&self.caller)
+                .unwrap_or_default();
+            if entries == self.polled_entries && self.next_check.is_some_and(|at| now < at) {
+                return;
+            }
+            self.polled_entries = entries;
+            let mut interval = SECRET_POLL_INTERVAL;
+            for &name in &names {
+                let held = self.held.get(name).and_then(Option::as_ref);
+                let version = held.map(|secret| secret.version);
+                match self.fetcher.fetch(&mut self.caller, name, version).await {
+                    Ok(None) => {}
+                    Err(status) if may_keep_secret_after(&status) => interval = OUTAGE_RETRY_MAX,
+                    fetched => {
+                        self.held.insert(name.to_owned(), fetched.ok().flatten());
+                    }
+                }
+            }
+            self.next_check = Some(tokio::time::Instant::now() + interval);
+        }
     }
 
     fn differs(
@@ -261,27 +308,92 @@ impl SdsStream {
         let state = self.changes.read(self.caller.watched_selectors());
         let identities = match self.local_api.identities_for(&state, &self.caller) {
             Ok(identities) => identities,
-            // If Envoy has not received anything yet, keep the stream open until its entry exists. If it loses access
-            // later, the stream is closed.
-            Err(status) if self.sent.is_none() && waits_for(&status) => return Ok(None),
+            Err(status) if status.code() == Code::PermissionDenied => Vec::new(),
+            Err(status) if status.code() == Code::Unavailable => return Ok(None),
             Err(status) => return Err(status),
         };
-        let mut secrets = Vec::new();
-        for name in requested_secrets.workload_secrets() {
-            let Some(held) = self.held.get(name) else {
-                return Ok(None);
-            };
-            secrets.push(workload_secret(name, held.value.expose()));
-        }
-        let Some(others) = requested_secrets.without_workload_secrets() else {
-            return Ok(Some(secrets));
+        let Some(mut entitled) = self.entitled(&state, &identities, requested_secrets, envoy)
+        else {
+            return Ok(None);
         };
-        self.local_api.request_svids(&mut self.want, &identities);
-        let others = build_secrets(&state, &identities, &others, &self.names, envoy)?;
-        Ok(others.map(|others| [others, secrets].concat()))
+        let mut names = requested_secrets.names().clone();
+        if requested_secrets.everything() {
+            names.extend(entitled.keys().chain(&self.delivered).cloned());
+        }
+        let spiffe = self.names.uses_spiffe_validator(envoy);
+        let mut secrets = Vec::new();
+        for name in &names {
+            let secret = match (entitled.remove(name), self.names.kind_of(name)) {
+                (Some(secret), _) => secret.or_else(|| self.last_sent(name)),
+                (None, Some(kind)) if self.delivered.contains(name) => {
+                    Some(self.withdraw(name, kind, spiffe)?)
+                }
+                // Wait for the grant or the entry.
+                (None, Some(ResourceKind::WorkloadSecret)) => None,
+                (None, _) if identities.is_empty() => None,
+                (None, _) => return Err(unknown_name(name, &self.names, spiffe)),
+            };
+            secrets.extend(secret);
+        }
+        // The first response is complete. After that, a missing resource must not delay changes to the others.
+        let is_ready = secrets.len() == names.len() || !self.delivered.is_empty();
+        Ok((is_ready && !secrets.is_empty()).then_some(secrets))
     }
-}
 
-fn waits_for(status: &Status) -> bool {
-    matches!(status.code(), Code::PermissionDenied | Code::Unavailable)
+    fn entitled(
+        &mut self,
+        state: &AgentState,
+        identities: &[WorkloadIdentity],
+        requested_secrets: &RequestedSecrets,
+        envoy: EnvoyFeatures,
+    ) -> Option<EntitledSecrets> {
+        let mut entitled = EntitledSecrets::new();
+        let Some(first) = identities.first() else {
+            self.want = None;
+            return Some(entitled);
+        };
+        if let Some(others) = requested_secrets.without_workload_secrets() {
+            self.local_api.request_svids(&mut self.want, identities);
+            entitled = build_secrets(state, identities, &others, &self.names, envoy)?;
+        }
+        if first.svid.is_some() {
+            self.default_id = Some(first.entry.entry.spiffe_id.clone());
+        } else if let Some(id) = &self.default_id
+            && self.delivered.contains(&self.names.svid)
+            && !identities.iter().any(|one| one.has_id(id))
+        {
+            // Envoy must not keep a withdrawn identity while the next one is being issued.
+            entitled.remove(&self.names.svid);
+        }
+        for name in requested_secrets.workload_secrets() {
+            let resource = format!("{WORKLOAD_SECRET_PREFIX}{name}");
+            let secret = match self.held.get(name) {
+                Some(Some(held)) => Some(generic_secret(&resource, held.value.expose())),
+                Some(None) => continue,
+                None => None,
+            };
+            entitled.insert(resource, secret);
+        }
+        Some(entitled)
+    }
+
+    fn last_sent(&self, name: &str) -> Option<Secret> {
+        let mut secrets = self.sent.as_ref()?.secrets.iter();
+        secrets.find(|secret| secret.name == name).cloned()
+    }
+
+    /// Returns the placeholder for a resource.
+    fn withdraw(&mut self, name: &str, kind: ResourceKind, spiffe: bool) -> Result<Secret, Status> {
+        if let Some(secret) = self.placeholders.get(name) {
+            return Ok(secret.clone());
+        }
+        let uid = self.caller.uid();
+        if self.local_api.caller_log_limiter.may_log(&uid.to_string()) {
+            let resource: String = name.chars().take(100).collect();
+            tracing::info!(uid, resource, "withdrawing a secret from Envoy");
+        }
+        let secret = placeholder(name, kind, spiffe, self.local_api.host.entropy.as_ref())?;
+        self.placeholders.insert(name.to_owned(), secret.clone());
+        Ok(secret)
+    }
 }
