@@ -38,5 +38,6 @@ pub mod token;
 pub mod tpm;
 pub mod ui;
 pub mod version;
+mod withdrawal;
 pub mod witness;
 pub mod x509;

@@ -22,6 +22,7 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use self::attested::{AttestedAgent, with_sights};
 pub use self::lookup::find_agent;
 use self::prune::PruneArgs;
+use super::withdrawal::{Withdrawn, print_delays};
 
 /// Subcommands of `mintmark agent`.
 #[derive(Debug, Subcommand)]
@@ -148,7 +149,9 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
             send_request("ban the agent", client.ban_agent(asked)).await?;
             context
                 .output
-                .print_record(&record! { "banned": id => label("banned") })
+                .print_record(&record! { "banned": id => label("banned") })?;
+            print_delays(Withdrawn::Agent, channel, context).await;
+            Ok(())
         }
         AgentCommand::Evict { id } => {
             let whole = find_agent(&channel, &id).await?;

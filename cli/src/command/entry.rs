@@ -42,6 +42,7 @@ use self::document::{EntryDocument, SelectorDocument};
 use self::field_formats::ExpiryArg;
 use self::filter::FilterArgs;
 use self::requests::BatchOutcomes;
+use super::withdrawal::{Withdrawn, print_delays};
 
 /// Subcommands of `mintmark entry`.
 #[derive(Debug, Subcommand)]
@@ -253,7 +254,7 @@ pub async fn run(mut command: EntryCommand, context: &Context) -> Result<(), Fai
             let entries = filter.list(&channel).await?;
             export::print_entries(entries, context.output)
         }
-        EntryCommand::Delete { ids } => delete(&mut client, ids, context).await,
+        EntryCommand::Delete { ids } => delete(&mut client, channel, ids, context).await,
         EntryCommand::Count(filter) => {
             let count = filter.count(&channel).await?;
             context
@@ -413,6 +414,7 @@ async fn get(
 
 async fn delete(
     client: &mut EntryClient<Channel>,
+    channel: Channel,
     ids: Vec<String>,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -433,6 +435,7 @@ async fn delete(
         if !context.output.is_machine_readable() {
             print_note("Workloads can use their current SVIDs until they expire.");
         }
+        print_delays(Withdrawn::Entry, channel, context).await;
     }
     let Some(first) = kept.first() else {
         return failure;

@@ -27,6 +27,7 @@ use tonic::transport::Channel;
 use self::accept::{AcceptArgs, UpdateArgs};
 use self::document::{describe, key_warnings};
 use self::invitation::format_invitation;
+use super::withdrawal::{Withdrawn, print_delays};
 
 /// Subcommands of `mintmark federation`.
 #[derive(Debug, Subcommand)]
@@ -247,9 +248,11 @@ async fn remove(
     };
     let operation = format!("remove the federation with {trust_domain}");
     let answer = send_request(&operation, client.remove_domain(asked)).await;
-    let answer = suggest_if_unknown(answer, &trust_domain, channel).await?;
+    let answer = suggest_if_unknown(answer, &trust_domain, channel.clone()).await?;
     context.output.print_record(&record! {
         "removed": trust_domain => label("removed");
         "entries": answer.entries => label("entries that still name it");
-    })
+    })?;
+    print_delays(Withdrawn::Federation, channel, context).await;
+    Ok(())
 }
