@@ -10,6 +10,7 @@ mod detection;
 pub mod error;
 mod gauges;
 pub(crate) mod identity_files;
+mod issuance_monitor;
 mod jobs;
 mod kek;
 mod listeners;

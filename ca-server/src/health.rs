@@ -1,11 +1,12 @@
 //! This server's health report, shared with its peers so that `mintmark doctor` can see it from any server.
 //!
-//! The report is updated every two seconds and is purely informational.
+//! The report is updated every two seconds and is purely informational. The issuance monitor adds whether the
+//! server can issue.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ca_server_api::health::{clock_offset_ms, clock_state_name, with_current_figures};
+use ca_server_api::health::with_current_figures;
 use ca_server_api::metrics::Metrics;
 use mintmark_audit::AuditLog;
 use mintmark_consensus::Consensus;
@@ -49,29 +50,20 @@ impl HealthReporter {
         let mut schedule = PeriodicSchedule::new(REPORT_INTERVAL, LoopWaker::new(), stop);
         let mut limits = LimitMonitor::default();
         let mut growth = GrowthMeter::default();
-        let mut was_stale = false;
         while schedule.next().await {
             let audit_growth = growth.read(&self).await;
             let space = self.host.disk.space(&self.data_dir).unwrap_or_default();
-            let clock = self.consensus.check_clock();
             let mut health = Health {
                 disk_free_bytes: space.free_bytes,
                 disk_size_bytes: space.total_bytes,
                 audit_growth,
-                sealed: self.seal.is_sealed(),
                 kek: Some(self.seal.kek_health()),
-                clock: clock_state_name(clock).to_owned(),
-                clock_offset_ms: clock_offset_ms(clock),
                 agents: u32::try_from(self.push_streams.agent_count()).unwrap_or(u32::MAX),
                 troubles: self.troubles(),
                 ..Health::default()
             };
             health.troubles.extend(limits.check(&self.metrics));
             let health = with_current_figures(&self.consensus, health);
-            // The state is briefly stale after every start and election. Require two consecutive stale readings, or
-            // other servers would display that status for several seconds.
-            let stale = std::mem::replace(&mut was_stale, health.stale) && health.stale;
-            let health = Health { stale, ..health };
             self.consensus.member_health().set_own_health(health);
         }
     }

@@ -19,6 +19,17 @@ groups:
           summary: "{{ $labels.instance }} has lost quorum and cannot issue SVIDs"
           description: "Start the servers that are down. `mintmark cluster status` shows which are reachable."
 
+      # The excluded reasons have their own alerts.
+      - alert: MintmarkCannotIssue
+        expr: |
+          max by (job, member, reason) (
+            mintmark_member_can_issue{reason!~"unreachable|no_quorum|sealed|clock_skewed|suspended"}) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.member }} of {{ $labels.job }} cannot issue SVIDs: {{ $labels.reason }}"
+          description: "`mintmark doctor` on any server shows the next step."
+
       - alert: MintmarkNothingIssued
         expr: |
           sum by (job) (increase(mintmark_svids_refused_total[10m])) > 0

@@ -276,6 +276,19 @@ tests:
           - {labels: '{instance="a"}', value: 1}
           - {labels: '{instance="b"}', value: 1}
 
+  - name: a member that cannot issue is named once, with the reason
+    interval: 1m
+    input_series:
+      - {series: 'mintmark_member_can_issue{instance="a", member="1", reason="none"}', values: '1x5'}
+      - {series: 'mintmark_member_can_issue{instance="a", member="2", reason="leader_unreachable"}', values: '0x5'}
+      - {series: 'mintmark_member_can_issue{instance="b", member="1", reason="unreachable"}', values: '0x5'}
+      - {series: 'mintmark_member_can_issue{instance="b", member="2", reason="leader_unreachable"}', values: '0x5'}
+    promql_expr_test:
+      - expr: count by (alertname, member, reason) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="MintmarkCannotIssue", member="2", reason="leader_unreachable"}', value: 1}
+
   - name: daemons that are down, sealed, wrong or expired are named
     interval: 1m
     input_series:

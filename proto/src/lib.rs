@@ -15,6 +15,7 @@ pub mod code;
 pub mod convert;
 pub mod descriptors;
 pub mod header;
+pub mod issuance;
 pub mod key_binding;
 mod redacted;
 #[cfg(feature = "services")]

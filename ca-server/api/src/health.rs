@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_consensus::{ClockState, Consensus};
-use mintmark_fanout::is_stale;
 use mintmark_proto::mintmark::cluster::v1::{Health, OtherPart, Replication};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -40,7 +39,6 @@ pub fn with_current_figures(consensus: &Consensus, health: Health) -> Health {
     Health {
         sync_latency_us: links.log_sync_latency.map(micros),
         replication: replication.collect(),
-        stale: is_stale(consensus.time_since_quorum()),
         missing_audit_events: consensus.missing_leaf_count(),
         lost_audit_events: consensus.lost_leaf_count(),
         ..health

@@ -4,8 +4,10 @@
 //! other caller-controlled values.
 
 mod external_keys;
+mod issuance;
 mod links;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,6 +18,7 @@ use mintmark_audit::sink::SinkMetrics;
 use mintmark_consensus::{ClockState, LinkStatistics};
 use mintmark_fanout::FanoutMetrics;
 use mintmark_kubernetes::publication::PublicationMetrics;
+use mintmark_proto::issuance::{IssuanceBlocker, IssuanceBlockers};
 use mintmark_runtime::disk::DiskSpace;
 use mintmark_runtime::grpc::ListenerMetrics;
 use mintmark_runtime::metrics::Metrics as Registry;
@@ -27,6 +30,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 
 use self::external_keys::ExternalKeyMetrics;
+use self::issuance::IssuanceMetrics;
 use self::links::LinkMetrics;
 use crate::request_limits::RequestLimit;
 
@@ -108,6 +112,7 @@ pub struct Metrics {
     raft_applied_index: Gauge<u64, AtomicU64>,
     raft_last_log_index: Gauge<u64, AtomicU64>,
     raft_leader_changes: Counter,
+    issuance: IssuanceMetrics,
     links: LinkMetrics,
     pub external_keys: ExternalKeyMetrics,
     clock_offset: Gauge<f64, AtomicU64>,
@@ -240,6 +245,7 @@ impl Metrics {
             raft_applied_index: Gauge::default(),
             raft_last_log_index: Gauge::default(),
             raft_leader_changes: Counter::default(),
+            issuance: IssuanceMetrics::default(),
             links: LinkMetrics::default(),
             external_keys: ExternalKeyMetrics::default(),
             clock_offset: Gauge::default(),
@@ -296,6 +302,7 @@ impl Metrics {
             let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
             registry.register("build", "The running version", build);
             self.svids.register(registry);
+            self.issuance.register(registry);
             let help =
                 "Deprecated: use mintmark_svids_issued_total and mintmark_svids_refused_total";
             registry.register("signing_requests", help, self.signing_requests.clone());
@@ -477,8 +484,12 @@ impl Metrics {
         self.limit_hits.get_or_create(&LimitLabels { limit }).get()
     }
 
-    pub fn set_quorum_reachable(&self, is_reachable: bool) {
-        self.quorum_answers.set(i64::from(is_reachable));
+    /// Records why this server, and each member by node ID, cannot issue.
+    pub fn set_issuance(&self, own: &IssuanceBlockers, members: &BTreeMap<u64, IssuanceBlockers>) {
+        let lacks_quorum =
+            own.contains(&IssuanceBlocker::NoQuorum) || own.contains(&IssuanceBlocker::DiskStalled);
+        self.quorum_answers.set(i64::from(!lacks_quorum));
+        self.issuance.set(own, members);
     }
 
     pub fn set_own_svid_expiry(&self, unix_seconds: i64) {

@@ -155,6 +155,7 @@ impl MemberPoller {
                     .record_format_version(member.node, answer.format);
                 self.leaf_retention
                     .record_first_needed_leaf(member.node, answer.needs_leaves_from);
+                self.member_health.record_poll_of(member.node);
                 self.member_health.record_health(member.node, answer.health);
                 // Only the leader sends to shared sinks, so their progress is only available from the leader.
                 if leader == Some(member.node) {
@@ -183,6 +184,7 @@ impl PeerService {
             .take(super::state_digests::DIGESTS_PER_MESSAGE_MAX);
         let theirs: Vec<_> = theirs.filter_map(StateDigest::from_pb).collect();
         self.digests.record_member_digests(node, &theirs);
+        self.member_health.record_poll_by(node);
         let mut told = self.digests.latest_own_digests();
         told.extend(self.digests.own_digests_for(&theirs));
         pb::CompareResponse {

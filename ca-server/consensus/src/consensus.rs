@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_proto::mintmark::raft::v1::peer_server::PeerServer;
@@ -300,6 +300,19 @@ impl<S: ReplicatedState> Consensus<S> {
     /// Probes `members` now and returns those that do not respond.
     pub async fn unreachable_among(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.0.membership.unreachable_among(members).await
+    }
+
+    /// Fetches the current health of the reachable members, and returns those that no longer respond.
+    pub fn refresh_member_health(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
+        let mut others = self.reachable_members();
+        others.remove(&self.node_id());
+        refresh_health(&self.0.membership, &self.0.member_health, others)
+    }
+
+    /// Returns true if a write to the Raft log has exceeded the stall timeout.
+    #[must_use]
+    pub fn is_disk_stalled(&self) -> bool {
+        self.0.detector.is_disk_stalled()
     }
 
     /// Returns the number of members whose state differs from the local state at the same log index.
@@ -612,6 +625,22 @@ impl<S: ReplicatedState> Consensus<S> {
             tracing::warn!(%error, "cannot write the end of the Raft log");
         }
     }
+}
+
+fn refresh_health<'a>(
+    membership: &'a MembershipChanges,
+    health: &'a MemberHealth,
+    members: BTreeSet<NodeId>,
+) -> BoxFuture<'a, BTreeSet<NodeId>> {
+    let asked = members.into_iter().map(|node| async move {
+        let Some(answer) = membership.ask(node).await else {
+            return Some(node);
+        };
+        health.record_health(node, answer.health);
+        None
+    });
+    let answers = join_all(asked);
+    Box::pin(async move { answers.await.into_iter().flatten().collect() })
 }
 
 fn request_read_index(

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mintmark_proto::issuance::IssuanceBlockers;
 use mintmark_proto::mintmark::cluster::v1::Health;
 use mintmark_state::SERVERS_MAX;
 use parking_lot::{Mutex, MutexGuard};
@@ -15,6 +16,8 @@ use super::type_config::NodeId;
 const TROUBLES_MAX: usize = 16;
 /// Maximum length of a text field, in characters.
 const TEXT_MAX: usize = 400;
+/// Number of our polls that a member may answer without sending one of its own. All members poll once a second.
+const UNRETURNED_POLLS_MAX: u32 = 10;
 
 /// The latest health report of each member. Clones share state.
 #[derive(Debug, Clone, Default)]
@@ -23,6 +26,9 @@ pub struct MemberHealth(Arc<Mutex<KnownHealth>>);
 #[derive(Debug, Default)]
 struct KnownHealth {
     own: Health,
+    /// This server's blockers and clock offset in milliseconds, which change faster than the rest of its report.
+    own_blockers: Option<(IssuanceBlockers, i64)>,
+    unreturned_polls: BTreeMap<NodeId, u32>,
     others: BTreeMap<NodeId, Health>,
 }
 
@@ -31,9 +37,36 @@ impl MemberHealth {
         self.lock().own = bounded(health);
     }
 
+    pub fn set_own_blockers(&self, blockers: IssuanceBlockers, clock_offset_ms: i64) {
+        self.lock().own_blockers = Some((blockers, clock_offset_ms));
+    }
+
     #[must_use]
     pub fn own_health(&self) -> Health {
-        self.lock().own.clone()
+        let known = self.lock();
+        let mut health = known.own.clone();
+        if let Some((blockers, clock_offset_ms)) = &known.own_blockers {
+            health.report_blockers(blockers);
+            health.clock_offset_ms = *clock_offset_ms;
+        }
+        let unheard = known
+            .unreturned_polls
+            .iter()
+            .filter(|(_, count)| **count > UNRETURNED_POLLS_MAX);
+        health.unheard_members = unheard.map(|(node, _)| *node).collect();
+        health
+    }
+
+    /// Records that a member has answered this server's periodic poll.
+    pub(super) fn record_poll_of(&self, member: NodeId) {
+        let mut known = self.lock();
+        let count = known.unreturned_polls.entry(member).or_default();
+        *count = count.saturating_add(1);
+    }
+
+    /// Records that a member has polled this server, which shows that it can connect.
+    pub(super) fn record_poll_by(&self, member: NodeId) {
+        self.lock().unreturned_polls.remove(&member);
     }
 
     /// Returns the last report of each other member, including unreachable ones.
@@ -52,7 +85,9 @@ impl MemberHealth {
     }
 
     pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
-        self.lock().others.retain(|node, _| is_member(*node));
+        let mut known = self.lock();
+        known.others.retain(|node, _| is_member(*node));
+        known.unreturned_polls.retain(|node, _| is_member(*node));
     }
 
     fn lock(&self) -> MutexGuard<'_, KnownHealth> {
@@ -70,6 +105,7 @@ fn bounded(mut health: Health) -> Health {
     health.clock = short(&health.clock);
     health.troubles.truncate(TROUBLES_MAX);
     health.replication.truncate(SERVERS_MAX);
+    health.unheard_members.truncate(SERVERS_MAX);
     for trouble in &mut health.troubles {
         trouble.id = short(&trouble.id);
         trouble.what = short(&trouble.what);

@@ -218,7 +218,7 @@ impl MembershipChanges {
     }
 
     /// Queries a member's status.
-    async fn ask(&self, node: NodeId) -> Option<pb::CompareResponse> {
+    pub(super) async fn ask(&self, node: NodeId) -> Option<pb::CompareResponse> {
         let member = self.status.get().remote_member(node)?;
         let asked = self.peers.call(
             &member,

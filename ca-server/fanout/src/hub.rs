@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::shared_update::SharedUpdate;
-use super::{EVENTS_PER_ROUND, PushStreams, STALENESS_CHECK_INTERVAL, is_stale};
+use super::{EVENTS_PER_ROUND, PushStreams, STALENESS_CHECK_INTERVAL};
 
 /// Number of streams woken between yields. Each wake-up causes about four polls, and Tokio resumes a yielding task
 /// after at most 61 polls.
@@ -132,7 +132,9 @@ impl Hub {
     }
 
     fn check_staleness(&self) {
-        let stale = is_stale(self.consensus.time_since_quorum());
+        let stale = self
+            .streams
+            .reports_stale(self.consensus.time_since_quorum());
         if self.streams.0.stale.swap(stale, Ordering::SeqCst) != stale {
             // A stale server cannot deliver denials, so its agents must fail over to another server.
             self.streams.lock().wakes.push_all(Urgency::BroadcastDenial);

@@ -63,6 +63,7 @@ struct Shared {
     large_updates: LargeUpdates,
     /// The result of the hub's last staleness check.
     stale: AtomicBool,
+    agents_should_leave: AtomicBool,
     hub_waker: LoopWaker,
 }
 
@@ -150,6 +151,7 @@ impl PushStreams {
             shared_update: SharedUpdateCache::default(),
             large_updates: LargeUpdates::default(),
             stale: AtomicBool::new(true),
+            agents_should_leave: AtomicBool::new(false),
             hub_waker: LoopWaker::new(),
         }));
         consensus.set_agent_presence_source(Arc::new(streams.clone()));
@@ -201,6 +203,20 @@ impl PushStreams {
     #[must_use]
     pub fn large_updates(&self) -> &LargeUpdates {
         &self.0.large_updates
+    }
+
+    /// Sets whether agents should look for another server, because this one cannot issue.
+    pub fn set_agents_should_leave(&self, should_leave: bool) {
+        self.0
+            .agents_should_leave
+            .store(should_leave, Ordering::SeqCst);
+    }
+
+    /// Whether streams report this server as stale. Agents of every release then move to a server that is not, and keep
+    /// their stream until they have found one.
+    #[must_use]
+    pub fn reports_stale(&self, quorum_age: Option<Duration>) -> bool {
+        is_stale(quorum_age) || self.0.agents_should_leave.load(Ordering::SeqCst)
     }
 
     /// Whether the server was stale at the hub's last check. All streams are woken when this value changes.

@@ -5,6 +5,7 @@
 //! only run the whole sequence, through a method of [`SvidIssuer`].
 
 pub mod batch;
+mod blockers;
 mod prepared;
 pub mod release;
 pub mod subject;

@@ -37,6 +37,7 @@ use tokio::sync::mpsc;
 use super::error::StartError;
 use super::gauges::GaugeSampler;
 use super::identity_files::IdentityFiles;
+use super::issuance_monitor::IssuanceMonitor;
 use super::jobs::OwnServerRecord;
 use super::listeners::{ClientListeners, ServeOptions, api_tls};
 use super::own_svid_renewal::{OwnSvidTarget, keep_own_svid_fresh};
@@ -101,7 +102,7 @@ impl ServerStartup {
         start_integrations(&server, &config, &tasks);
         let kek_fault =
             start_cluster_jobs(&server, &config, &record, &identity_files, &peers, &tasks);
-        start_monitoring(&server, &config, &readiness, &tasks);
+        start_monitoring(&server, &config, &tasks);
         let address = bundle_endpoint_address.as_deref();
         serve_clients(
             &server,
@@ -258,22 +259,10 @@ fn start_cluster_jobs(
     kek_fault
 }
 
-/// Starts the jobs that update readiness, gauges and the health report.
-fn start_monitoring(server: &Components, config: &Config, readiness: &Readiness, tasks: &Tasks) {
+/// Starts the jobs that update the gauges and the health report.
+fn start_monitoring(server: &Components, config: &Config, tasks: &Tasks) {
     let consensus = || server.consensus.clone();
-    let clock = || Arc::clone(&server.host.clock);
     let stop = || server.serving.cancellation_token();
-    let (metrics, condition) = (server.metrics.clone(), readiness.add_condition("quorum"));
-    let job = jobs::watch_quorum(consensus(), metrics, readiness.clone(), condition, stop());
-    tasks.spawn("quorum readiness", job);
-    let condition = readiness.add_condition("authority");
-    let job = jobs::watch_authorities(consensus(), clock(), condition, stop());
-    tasks.spawn("authority readiness", job);
-    let condition = readiness.add_condition("clock");
-    let job = jobs::watch_clock(consensus(), clock(), readiness.clone(), condition, stop());
-    tasks.spawn("clock readiness", job);
-    let job = jobs::watch_issuance_hold(consensus(), readiness.clone(), stop());
-    tasks.spawn("hold", job);
     let other_epochs = server.other_epochs.clone();
     let job = watch_for_other_epochs(server.host.clone(), consensus(), other_epochs, stop());
     tasks.spawn("other epochs", job);
@@ -300,6 +289,20 @@ fn start_monitoring(server: &Components, config: &Config, readiness: &Readiness,
         data_dir: config.data_dir.clone(),
     };
     tasks.spawn("health", health.run(stop()));
+}
+
+fn start_issuance_monitor(server: &Components, status: StatusReader, readiness: &Readiness) {
+    let monitor = IssuanceMonitor {
+        issuer: Arc::clone(&server.signer.issuer),
+        own_svid: server.own_svid.clone(),
+        status,
+        push_streams: server.push_streams.clone(),
+        metrics: server.metrics.clone(),
+        readiness: readiness.clone(),
+    };
+    let stop = server.serving.cancellation_token();
+    let job = monitor.run(readiness.add_condition("start"), stop);
+    server.serving.spawn("issuance monitor", job);
 }
 
 /// Builds the HTTP routes of the status page, the approval pages and the public audit log.
@@ -359,7 +362,6 @@ fn serve_clients(
                 .flat_map(|istio| istio.dns_names.clone())
                 .collect(),
         },
-        readiness.add_condition("own svid"),
         serving.cancellation_token(),
     );
     serving.spawn("own svid", renewal);
@@ -379,12 +381,9 @@ fn serve_clients(
         serving.cancellation_token(),
     );
     serving.spawn("terminated agents", pruning);
-    let pages = page_routes(
-        server,
-        services.cluster.status.clone(),
-        &config.listen,
-        readiness,
-    );
+    let status = services.cluster.status.clone();
+    start_issuance_monitor(server, status.clone(), readiness);
+    let pages = page_routes(server, status, &config.listen, readiness);
     let (mut routes, health) = build_routes(services)?;
     if let Some(settings) = &config.istio {
         routes = server.istio_service(settings).add_to(routes);

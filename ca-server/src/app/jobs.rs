@@ -1,25 +1,20 @@
-//! Small reconciliation jobs for unsealing, the server's own record, and readiness. Each job periodically compares the
+//! Small reconciliation jobs for unsealing and the server's own record. Each job periodically compares the
 //! actual state with the desired state.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use ca_server_api::check_accepted;
-use ca_server_api::metrics::Metrics;
 use mintmark_consensus::Consensus;
-use mintmark_identity::clock::Clock;
 use mintmark_proto::mintmark::raft::v1::{Actor, AdmitServer, RecordSvidPrefix, command};
 use mintmark_proto::mintmark::state::v1::Server;
-use mintmark_queries::rotation::ROTATED_KINDS;
-use mintmark_runtime::boot_instant::BootInstant;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_runtime::readiness::{PendingCondition, Readiness};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::SealStatus;
 use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_signer::kek::KekError;
-use mintmark_state::{DEFAULT_SVID_PREFIX, FORMAT_GUARDS, ISSUANCE_CLOCK_SKEW_MAX, State};
+use mintmark_state::{DEFAULT_SVID_PREFIX, FORMAT_GUARDS, State};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -27,8 +22,6 @@ use crate::cluster::config_drift::ConfigDrift;
 use crate::config::Config;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a server stays ready without contact with a quorum.
-const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 fn schedule(stop: CancellationToken, period: Duration) -> PeriodicSchedule {
     PeriodicSchedule::new(period, LoopWaker::new(), stop)
@@ -186,152 +179,12 @@ pub(super) async fn propose_as_server(
     }
 }
 
-/// The last known quorum age and when it was observed. Stored here because consensus resets the age on every election.
-#[derive(Debug, Default)]
-struct QuorumContact(Option<(BootInstant, Duration)>);
-
-impl QuorumContact {
-    /// Records the age reported by consensus. Returns true if the quorum has been unreachable for too long.
-    fn is_lost(&mut self, now: BootInstant, age: Option<Duration>) -> bool {
-        let known = self
-            .0
-            .map(|(then, age)| now.since(then).saturating_add(age));
-        let age = known.into_iter().chain(age).min();
-        self.0 = age.map(|age| (now, age));
-        age.is_none_or(|age| age >= QUORUM_SILENCE_MAX)
-    }
-}
-
-/// Marks the server as not ready while it has no quorum, including before the first contact.
-pub async fn watch_quorum(
-    consensus: Consensus,
-    metrics: Metrics,
-    readiness: Readiness,
-    quorum_condition: PendingCondition,
-    stop: CancellationToken,
-) {
-    let (mut quorum_condition, mut touch) = (Some(quorum_condition), QuorumContact::default());
-    let mut schedule = schedule(stop, Duration::from_millis(100));
-    while schedule.next().await {
-        let was_lost = quorum_condition.is_some();
-        let lost = touch.is_lost(consensus.now(), consensus.time_since_quorum());
-        hold(&mut quorum_condition, lost, || {
-            readiness.add_condition("quorum")
-        });
-        metrics.set_quorum_reachable(!lost);
-        match (was_lost, lost) {
-            (false, true) => tracing::warn!(
-                "no quorum, so this server is not ready: most servers are stopped, unreachable or too slow, or \
-                 this one is catching up; `mintmark cluster status` shows which of them respond"
-            ),
-            (true, false) => tracing::info!("a quorum answers"),
-            _ => {}
-        }
-    }
-}
-
-/// Marks the server as not ready until an authority of each kind has become active for the first time. Later gaps do
-/// not affect readiness, since all servers share the same authorities.
-pub async fn watch_authorities(
-    consensus: Consensus,
-    clock: Arc<dyn Clock>,
-    authority_condition: PendingCondition,
-    stop: CancellationToken,
-) {
-    let mut schedule = schedule(stop, Duration::from_millis(100));
-    while schedule.next().await {
-        let now = clock.now();
-        let signs = consensus.read(|state| {
-            let active = state
-                .all_authorities()
-                .filter(|one| state.is_signing_authority(&one.id, now));
-            active.count() >= ROTATED_KINDS.len()
-        });
-        if signs {
-            authority_condition.complete();
-            return;
-        }
-    }
-}
-
-/// Marks the server as not ready while its clock is skewed, or while the cluster's time is ahead because of another
-/// server's clock.
-pub async fn watch_clock(
-    consensus: Consensus,
-    clock: Arc<dyn Clock>,
-    readiness: Readiness,
-    clock_condition: PendingCondition,
-    stop: CancellationToken,
-) {
-    let (mut skew, mut time) = (Some(clock_condition), None);
-    let mut schedule = schedule(stop, Duration::from_millis(100));
-    while schedule.next().await {
-        let good = consensus.check_clock().is_good();
-        hold(&mut skew, !good, || readiness.add_condition("clock"));
-        let now = clock.now();
-        let ahead = consensus.read(|state| state.last_command_time().since(now));
-        let was_ahead = time.is_some();
-        hold(&mut time, good && ahead > ISSUANCE_CLOCK_SKEW_MAX, || {
-            readiness.add_condition("cluster time")
-        });
-        if time.is_some() && !was_ahead {
-            let seconds = ahead.as_secs();
-            tracing::error!(
-                seconds,
-                "the cluster's time is ahead of the system clocks: issuance is paused until they catch up"
-            );
-        }
-    }
-}
-
-fn hold(
-    pending_condition: &mut Option<PendingCondition>,
-    closed: bool,
-    make: impl FnOnce() -> PendingCondition,
-) {
-    if !closed {
-        *pending_condition = None;
-    } else if pending_condition.is_none() {
-        *pending_condition = Some(make());
-    }
-}
-
-/// Marks the server as not ready while issuance is on hold, and logs the operator action required.
-pub async fn watch_issuance_hold(
-    consensus: Consensus,
-    readiness: Readiness,
-    stop: CancellationToken,
-) {
-    let mut gate = None;
-    let mut schedule = schedule(stop, Duration::from_secs(1));
-    while schedule.next().await {
-        let held = consensus.read(|state| state.issuance_hold().cloned());
-        let was_held = gate.is_some();
-        hold(&mut gate, held.is_some(), || {
-            readiness.add_condition("restore to be confirmed")
-        });
-        if let Some(held) = held.filter(|_| !was_held) {
-            tracing::error!(
-                agent = held.agent_id,
-                "an agent has an SVID that the servers have no record of, so issuance is paused; if an older \
-                 copy of their data was restored intentionally, run `mintmark cluster confirm-restore --audit \
-                 FILE`"
-            );
-        } else if was_held && gate.is_none() {
-            tracing::info!("the restore is confirmed: issuance has resumed");
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use mintmark_identity::clock::ManualClock;
     use mintmark_proto::mintmark::raft::v1::RaiseFormat;
 
     use super::*;
     use ca_server_api::testing::TestServer;
-
-    const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
     async fn a_custom_svid_prefix_is_recorded_once_the_format_allows_it() {
@@ -356,28 +209,5 @@ mod tests {
         server.apply(raise).await;
         assert_eq!(record("/racks/").await, "/racks/");
         assert_eq!(record(DEFAULT_SVID_PREFIX).await, "");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_quorum_is_lost_after_a_long_silence_and_found_with_the_next_answer() {
-        let (mut touch, clock) = (QuorumContact::default(), ManualClock::default());
-        let now = || BootInstant::now(&clock);
-        tokio::time::advance(SECOND * 60).await;
-        assert!(touch.is_lost(now(), None), "never heard of one");
-        assert!(touch.is_lost(now(), Some(QUORUM_SILENCE_MAX)));
-        assert!(!touch.is_lost(now(), Some(Duration::ZERO)));
-        // An election resets the age, but is shorter than the limit.
-        tokio::time::advance(SECOND * 4).await;
-        assert!(!touch.is_lost(now(), None));
-        assert!(
-            !touch.is_lost(now(), Some(SECOND * 30)),
-            "an old word takes nothing back"
-        );
-        tokio::time::advance(SECOND).await;
-        assert!(touch.is_lost(now(), None));
-        assert!(touch.is_lost(now(), Some(SECOND * 35)));
-        assert!(!touch.is_lost(now(), Some(SECOND)));
-        clock.sleep(SECOND * 4);
-        assert!(touch.is_lost(now(), None), "the machine slept");
     }
 }

@@ -19,7 +19,6 @@ use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::readiness::PendingCondition;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::issuance::SvidIssuer;
 use parking_lot::Mutex;
@@ -76,17 +75,15 @@ pub struct OwnSvidTarget {
     pub dns_names: Vec<String>,
 }
 
-/// Renews the SVID until shutdown, and completes `pending_condition` once the first SVID is issued.
+/// Renews the SVID until shutdown.
 pub async fn keep_own_svid_fresh(
     host: Host,
     consensus: Consensus,
     issuer: Arc<SvidIssuer>,
     metrics: Metrics,
     target: OwnSvidTarget,
-    pending_condition: PendingCondition,
     stop: CancellationToken,
 ) {
-    let mut gate = Some(pending_condition);
     let mut due: Option<Timestamp> = None;
     let mut issued_by = String::new();
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
@@ -112,9 +109,6 @@ pub async fn keep_own_svid_fresh(
                 metrics.set_own_svid_expiry(svid.validity().not_after.unix_secs());
                 target.own_svid.set(svid, authority, now);
                 backoff.reset();
-                if let Some(gate) = gate.take() {
-                    gate.complete();
-                }
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot renew the server's own SVID yet");

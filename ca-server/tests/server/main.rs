@@ -18,6 +18,7 @@ mod fanout_resume;
 mod federation;
 mod fuzz_seeds;
 mod harness;
+mod health;
 mod life;
 mod limits;
 mod push;

@@ -7,6 +7,7 @@ mod cluster;
 pub mod daemon;
 mod entries;
 mod federation;
+mod issuance;
 mod issuer;
 mod kek_copies;
 mod limits;

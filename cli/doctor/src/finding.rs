@@ -37,9 +37,10 @@ const CLUSTER_FINDING_IDS: [&str; 21] = [
 ];
 
 /// Per-server findings whose text varies slightly between measurements, or depending on which server reports them.
-const MEASURED_FINDING_IDS: [&str; 6] = [
+const MEASURED_FINDING_IDS: [&str; 7] = [
     "audit-log",
     "clock",
+    "issuance",
     "latency",
     "replication",
     "sync",

@@ -1,5 +1,6 @@
 //! The cluster's servers and their health.
 
+use mintmark_proto::issuance::{IssuanceBlocker, blockers_of};
 use mintmark_proto::mintmark::cluster::v1::{Member, Status};
 
 use crate::components::{Tile, Tone};
@@ -15,11 +16,11 @@ pub fn server_table(status: &Status) -> Table {
             (false, false) if member.non_voter => "non-voter",
             (false, false) => "learner",
         };
-        let (state, tone) = state_of(member);
         let health = member.health.as_ref().filter(|_| !member.silent);
         vec![
             Cell::from(member.name.as_str()).with_note(&member.api_address),
-            Cell::badge(state, tone),
+            member.node_id.to_string().into(),
+            state_cell(member, status),
             role.into(),
             health
                 .map_or_else(String::new, |health| health.agents.to_string())
@@ -28,20 +29,18 @@ pub fn server_table(status: &Status) -> Table {
     };
     Table {
         heading: "Servers",
-        columns: vec!["Name", "State", "Role", "Agents"],
+        columns: vec!["Name", "ID", "State", "Role", "Agents"],
         rows: status.members.iter().map(row).collect(),
         empty_message: "",
     }
 }
 
-fn state_of(member: &Member) -> (&'static str, Tone) {
-    match &member.health {
-        _ if member.silent => ("unreachable", Tone::Bad),
-        Some(health) if health.sealed => ("sealed", Tone::Bad),
-        Some(health) if health.clock == "skewed" => ("clock skewed", Tone::Bad),
-        Some(health) if health.stale => ("not issuing", Tone::Warn),
-        _ if member.leaving => ("leaving", Tone::Neutral),
-        _ => ("reachable", Tone::Good),
+fn state_cell(member: &Member, status: &Status) -> Cell {
+    match blockers_of(member, status).pop_first() {
+        Some(IssuanceBlocker::Unreachable) => Cell::badge("unreachable", Tone::Bad),
+        Some(blocker) => Cell::badge("cannot issue", Tone::Bad).with_note(blocker.description()),
+        None if member.leaving => Cell::badge("leaving", Tone::Neutral),
+        None => Cell::badge("issuing", Tone::Good),
     }
 }
 
@@ -51,11 +50,13 @@ pub fn health_tile(status: &Status) -> Tile {
     let members = &status.members;
     let voters = members.iter().filter(|member| member.voter);
     let has_quorum = voters.clone().filter(|member| !member.silent).count() > voters.count() / 2;
-    let is_impaired = |member| matches!(state_of(member).1, Tone::Bad | Tone::Warn);
-    let (health, tone) = if !has_quorum {
+    let is_impaired = |member: &Member| !blockers_of(member, status).is_empty();
+    let (health, tone) = if !has_quorum && !members.iter().any(|member| member.issuing) {
         ("No quorum", Tone::Bad)
     } else if status.leader == 0 {
         ("No leader", Tone::Bad)
+    } else if members.iter().all(is_impaired) {
+        ("Cannot issue", Tone::Bad)
     } else if status.sealed || status.differing_members > 0 || members.iter().any(is_impaired) {
         ("Degraded", Tone::Warn)
     } else {

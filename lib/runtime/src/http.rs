@@ -221,7 +221,8 @@ pub fn probe_router(readiness: Readiness, drain: DrainWatch, metrics: Metrics) -
         if drain.is_started() {
             pending.push("draining");
         }
-        async move { ready_response(&pending) }
+        let problems = readiness.problems();
+        async move { ready_response(&pending, &problems) }
     };
     let text = move |headers: HeaderMap| {
         let mut accepted = headers.get_all(header::ACCEPT).iter();
@@ -254,13 +255,16 @@ pub fn probe_router(readiness: Readiness, drain: DrainWatch, metrics: Metrics) -
         .route("/metrics", get(text))
 }
 
-fn ready_response(pending: &[&'static str]) -> axum::response::Response {
+fn ready_response(pending: &[&str], problems: &[&str]) -> axum::response::Response {
     let (code, status) = if pending.is_empty() {
         (StatusCode::OK, "ready")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "not ready")
     };
-    let detail = serde_json::json!({"status": status, "pending": pending});
+    let detail = match problems {
+        [] => serde_json::json!({"status": status, "pending": pending}),
+        _ => serde_json::json!({"status": status, "pending": pending, "problems": problems}),
+    };
     (code, axum::Json(detail)).into_response()
 }
 

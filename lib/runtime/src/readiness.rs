@@ -16,6 +16,7 @@ pub struct Readiness(Arc<PendingConditions>);
 struct PendingConditions {
     /// The number of pending conditions with each name.
     closed: Mutex<BTreeMap<&'static str, usize>>,
+    problems: Mutex<Vec<&'static str>>,
     changed: watch::Sender<()>,
 }
 
@@ -59,6 +60,18 @@ impl Readiness {
     pub fn pending_conditions(&self) -> Vec<&'static str> {
         let closed = self.0.closed.lock();
         closed.keys().copied().collect()
+    }
+
+    /// Sets the problems that `/ready` lists. They do not affect readiness, so a daemon that must stay reachable can
+    /// still report them.
+    pub fn set_problems(&self, problems: Vec<&'static str>) {
+        *self.0.problems.lock() = problems;
+    }
+
+    /// Returns the problems that were last set.
+    #[must_use]
+    pub fn problems(&self) -> Vec<&'static str> {
+        self.0.problems.lock().clone()
     }
 
     /// Waits until ready. Cancel safe.

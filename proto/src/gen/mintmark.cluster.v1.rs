@@ -393,6 +393,9 @@ pub struct Health {
     /// absent: an older release
     #[prost(message, optional, tag = "206")]
     pub kek: ::core::option::Option<KekHealth>,
+    /// members that respond to this server, but whose own requests do not arrive
+    #[prost(uint64, repeated, tag = "230")]
+    pub unheard_members: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrateKekRequest {

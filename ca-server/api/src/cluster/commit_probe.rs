@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_consensus::Consensus;
+use mintmark_fanout::is_stale;
 use mintmark_proto::mintmark::cluster::v1::CommitProbe;
 use mintmark_proto::mintmark::raft::v1::{AcknowledgeBundle, Actor, command};
 use mintmark_runtime::task::Tasks;
@@ -65,6 +66,13 @@ impl CommitProber {
 fn known_obstacle(consensus: &Consensus) -> Option<&'static str> {
     let raft = consensus.watch_status().borrow().clone();
     let reachable = consensus.reachable_members();
+    // A follower commits through its leader, even if it reaches no other voter.
+    let leader = raft.leader.filter(|node| *node != consensus.node_id());
+    if leader.is_some_and(|node| reachable.contains(&node))
+        && !is_stale(consensus.time_since_quorum())
+    {
+        return None;
+    }
     if raft.voters.intersection(&reachable).count() * 2 <= raft.voters.len() {
         return Some("most voters are unreachable");
     }

@@ -197,8 +197,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         let (commit_probe, frozen) = match request.metadata().contains_key(PROBE_COMMIT_HEADER) {
             true => {
                 // A server that has just stopped responding is still considered reachable for a few seconds.
-                let reachable = self.guard.consensus.reachable_members();
-                let frozen = Box::pin(self.guard.consensus.unreachable_among(&reachable));
+                let frozen = self.guard.consensus.refresh_member_health();
                 let (probe, frozen) = tokio::join!(self.commit_prober.probe(), frozen);
                 (Some(probe), frozen)
             }
@@ -207,15 +206,9 @@ impl wire::cluster_server::Cluster for ClusterService {
         let now = self.guard.host.clock.now();
         let audit_log = Some(self.audit.growth(now).await);
         let mut turn = self.guard.acquire_query_slot(&caller).await;
-        let mut status = turn.run_timed(|| self.status.status_with_unreachable(&frozen));
-        if commit_probe.as_ref().is_some_and(|probe| !probe.committed) {
-            for member in &mut status.members {
-                member.issuing = false;
-            }
-        }
+        let status = turn.run_timed(|| self.status.probed_status(&frozen, commit_probe));
         Ok(Response::new(wire::Status {
             audit_log,
-            commit_probe,
             ..status
         }))
     }

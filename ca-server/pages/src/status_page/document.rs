@@ -7,6 +7,7 @@ use mintmark_html::servers::{health_tile, server_table};
 use mintmark_html::table::{Cell, Table};
 use mintmark_html::text::{LengthLimit, format_number};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::issuance::blockers_of;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_state::DECISION_DENIED;
 
@@ -64,6 +65,11 @@ fn alerts(data: &PageData) -> Vec<Alert> {
         let problem =
             "This server is sealed and cannot issue SVIDs. Provide its key-encryption key.";
         alerts.push((problem.to_owned(), "mintmark cluster status"));
+    }
+    let is_blocked = |member| !blockers_of(member, status).is_empty();
+    if alerts.is_empty() && status.members.iter().any(is_blocked) {
+        let problem = "Not every server can issue SVIDs. Find the next step:";
+        alerts.push((problem.to_owned(), "mintmark doctor"));
     }
     if status.differing_members > 0 {
         let problem = "The servers' states have diverged at the same log entry.";

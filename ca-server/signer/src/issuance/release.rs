@@ -107,6 +107,10 @@ pub(super) struct QuorumStatus {
     pub wall_clock_now: Timestamp,
 }
 
+pub(super) fn is_quorum_contact_recent(time_since_quorum: Option<Duration>) -> bool {
+    time_since_quorum.is_some_and(|age| age <= QUORUM_CONTACT_AGE_MAX)
+}
+
 /// Checks that a committed SVID may still be signed.
 ///
 /// # Errors
@@ -116,10 +120,7 @@ pub(super) fn check_still_allowed<P: PreparedSvid>(
     state: &State,
     quorum_status: QuorumStatus,
 ) -> Result<(), ReleaseError> {
-    if quorum_status
-        .time_since_quorum
-        .is_none_or(|age| age > QUORUM_CONTACT_AGE_MAX)
-    {
+    if !is_quorum_contact_recent(quorum_status.time_since_quorum) {
         return Err(ReleaseError::NoRecentQuorumContact(
             quorum_status.time_since_quorum,
         ));

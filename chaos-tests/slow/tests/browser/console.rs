@@ -452,5 +452,5 @@ fn an_older_server_disables_only_the_views_that_it_cannot_answer() {
     console.save_picture("ui-older-server");
     console.visit("agents", DESKTOP, "Upgrade the servers");
     console.visit(&format!("entry?id={entry}"), DESKTOP, "entry.create");
-    console.visit("search?q=server-1", DESKTOP, "reachable");
+    console.visit("search?q=server-1", DESKTOP, "issuing");
 }

@@ -6,6 +6,7 @@ use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_client::upgrade::UpgradeProgress;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::validity::DurationText;
+use mintmark_proto::issuance::CLUSTER_TIME_AHEAD_MAX_MS;
 use mintmark_proto::mintmark::cluster::v1::{Status, Witnesses};
 use mintmark_proto::mintmark::state::v1::WitnessMode;
 
@@ -15,8 +16,6 @@ use crate::finding::{Finding, Severity};
 
 /// Minimum open-file limit needed to serve the agents of a medium-sized cluster.
 const OPEN_FILES_MIN: u64 = 8_192;
-/// Maximum amount by which the cluster time may be ahead of a server's clock.
-const CLOCK_AHEAD_MAX_MS: u64 = 5_000;
 const WITNESS_ADVICE: &str = "contact the operators of the missing witnesses, or replace them: `mintmark cluster witnesses --policy FILE`";
 /// Maximum age of the latest backup. Clusters that use backups are expected to be backed up weekly.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(8 * 24);
@@ -53,7 +52,7 @@ fn clock(status: &Status) -> Finding {
     if status.clock == "skewed" {
         return members::wrong_clock_finding(status.clock_offset_ms);
     }
-    if status.cluster_time_ahead_ms > CLOCK_AHEAD_MAX_MS {
+    if status.cluster_time_ahead_ms > CLUSTER_TIME_AHEAD_MAX_MS {
         let what = format!("the cluster's time is {seconds} s ahead of the clock");
         return Finding::new("clock", Severity::Critical, what)
             .with_reason("nothing is issued until the clocks have caught up")

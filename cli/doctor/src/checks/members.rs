@@ -3,18 +3,15 @@
 //! Each finding identifies the server that it applies to. Problems already reported in the responding server's own
 //! status (`cluster`) are not repeated.
 
+use mintmark_proto::issuance::{IssuanceBlocker, is_disk_full};
 use mintmark_proto::mintmark::cluster::v1::{Health, Member, Status, Trouble};
 
-use super::{audit_disk, kek_copies, replication};
+use super::{audit_disk, issuance, kek_copies, replication};
 use crate::finding::{Finding, KEK_LOCATION_HINT, Severity};
 
 /// A disk is considered nearly full when less than 1/N of it is free. The `MintmarkDiskNearlyFull` alert uses the same
 /// threshold.
 const NEARLY_FULL_DIVISOR: u64 = 10;
-/// A disk is considered full when its free space is below both 1/N of its size and `FULL_BYTES`, since a server writes
-/// many blocks at once.
-const FULL_DIVISOR: u64 = 100;
-const FULL_BYTES: u64 = 100_000_000;
 
 /// Returns the findings for all reachable servers.
 pub(crate) fn member_findings(status: &Status) -> Vec<Finding> {
@@ -38,6 +35,7 @@ pub(crate) fn member_findings(status: &Status) -> Vec<Finding> {
             .map(|health| of_health(health, is_own));
         let found = found.unwrap_or_default().into_iter();
         found
+            .chain(issuance::finding(member, status))
             .chain(replication::findings(member, status))
             .chain(audit_disk::finding(member, status))
             .map(|finding| finding.about(&label(member)))
@@ -50,6 +48,7 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
     // `notices` already reports the responding server's backups.
     let troubles = health.troubles.iter();
     let troubles = troubles.filter(|trouble| !is_own || trouble.id != "backup");
+    let troubles = troubles.filter(|trouble| IssuanceBlocker::from_trouble(trouble).is_none());
     let mut found: Vec<Finding> = troubles.map(failed_job_finding).collect();
     found.extend(check_disk_space(
         health.disk_free_bytes,
@@ -114,11 +113,7 @@ pub(crate) fn wrong_clock_finding(offset_ms: i64) -> Finding {
 
 /// Returns true if a server's disk has no room for further writes.
 pub(crate) fn has_full_disk(health: &Health) -> bool {
-    is_full(health.disk_free_bytes, health.disk_size_bytes)
-}
-
-fn is_full(free: u64, size: u64) -> bool {
-    free < FULL_BYTES.min(size / FULL_DIVISOR)
+    is_disk_full(health.disk_free_bytes, health.disk_size_bytes)
 }
 
 /// Returns a finding if a disk is full or nearly full.
@@ -126,7 +121,7 @@ pub fn check_disk_space(free_bytes: u64, total_bytes: u64) -> Option<Finding> {
     if free_bytes >= total_bytes / NEARLY_FULL_DIVISOR {
         return None;
     }
-    if is_full(free_bytes, total_bytes) {
+    if is_disk_full(free_bytes, total_bytes) {
         return Some(full_disk_finding(
             "free some space on it without deleting anything in the server's data directory; then start the \
              server",

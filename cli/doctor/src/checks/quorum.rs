@@ -27,7 +27,9 @@ fn quorum(status: &Status, path: &Path) -> Finding {
     let voters = status.members.iter().filter(|one| one.voter).count();
     // The number of additional voter failures that can be tolerated.
     let spare = (voters - silent_voters.len()).saturating_sub(voters / 2);
-    if spare == 0 && !silent_voters.is_empty() {
+    // In a partial partition, the leader may have a quorum that this server cannot see.
+    let is_any_issuing = status.members.iter().any(|one| one.issuing);
+    if spare == 0 && !silent_voters.is_empty() && !is_any_issuing {
         let names = names(&silent_voters);
         let what = format!("nothing is issued, because most servers are unreachable: {names}");
         return Finding::new("quorum", Severity::Critical, what)

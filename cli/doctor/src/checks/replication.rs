@@ -24,6 +24,10 @@ pub fn findings(member: &Member, status: &Status) -> Vec<Finding> {
     let probe = status.commit_probe.as_ref();
     let is_stalled = probe.is_some_and(|probe| !probe.committed);
     let mut found = Vec::from_iter(lag(figures, is_stalled));
+    // An idle cluster shows little lag even for a member that receives nothing.
+    if member.health.as_ref().is_some_and(|health| health.stale) {
+        found.retain(|finding| finding.severity != Severity::Ok);
+    }
     if let Some(ms) = figures.round_trip_ms.filter(|ms| *ms > ROUND_TRIP_MAX_MS) {
         let what = format!("a round trip from the leader takes {ms:.0} ms");
         let finding = Finding::new("latency", Severity::Warning, what).with_reason(slows);

@@ -5,6 +5,7 @@ use mintmark_cli_common::record;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_client::upgrade::UpgradeProgress;
 use mintmark_doctor::cluster_probe::{CommitOutcome, ReplicationFigures};
+use mintmark_proto::issuance::{CLUSTER_TIME_AHEAD_MAX_MS, IssuanceBlocker, blockers_of};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 
 use super::settings;
@@ -51,7 +52,7 @@ pub fn describe(status: &wire::Status) -> Record {
         "audit_root": audit_root;
         _: format!("{} leaves, root {audit_root}", status.audit_size) => label("audit log");
         "trust_domain_key_pin": pin => label("join pin");
-        _: Vec::from_iter(members.clone().map(|one| member_line(one, status.leader, &commit))) => label("members");
+        _: Vec::from_iter(members.clone().map(|one| member_line(one, status))) => label("members");
         _: Vec::from_iter(replication) => label("replication");
         _: commit.to_string() => label("commit");
         "version": status.version => label("version");
@@ -70,7 +71,7 @@ pub fn describe(status: &wire::Status) -> Record {
         "trust_domain_key_waits_for": status.trust_domain_key_waits_for;
         "outdated_pins": status.outdated_pins;
         "commit": commit;
-        "members": Vec::from_iter(members.map(|one| describe_member(one, status.leader)));
+        "members": Vec::from_iter(members.map(|one| describe_member(one, status)));
         _: split_line(status) => optional_label("split");
         _: held_since.as_deref().map(hold_line) => optional_label("issuing");
         _: trust_domain_key_line(status) => optional_label("trust-domain key");
@@ -78,7 +79,8 @@ pub fn describe(status: &wire::Status) -> Record {
     }
 }
 
-fn describe_member(member: &wire::Member, leader: u64) -> Record {
+fn describe_member(member: &wire::Member, status: &wire::Status) -> Record {
+    let blockers = blockers_of(member, status);
     record! {
         "node_id": member.node_id;
         "name": member.name;
@@ -86,13 +88,14 @@ fn describe_member(member: &wire::Member, leader: u64) -> Record {
         "api_address": member.api_address;
         "voter": member.voter;
         "non_voter": member.non_voter;
-        "issuing": member.issuing;
+        "issuing": member.issuing && blockers.is_empty();
+        "blockers": Vec::from_iter(blockers.iter().map(|one| one.id()));
         "leaving": member.leaving;
         "silent": member.silent;
-        "problems": problems(member);
+        "problems": Vec::from_iter(blockers.iter().map(|one| one.description()));
         "kek_services": super::migrate_kek::service_names(member) => omit_empty;
         "understood_format": member.understood_format;
-        _: ReplicationFigures::of(member, leader) => flatten;
+        _: ReplicationFigures::of(member, status.leader) => flatten;
     }
 }
 
@@ -112,32 +115,18 @@ fn hold_line(since: &str) -> String {
     )
 }
 
-/// Describes a server's problems. The last report of an unreachable server is ignored, since it may be outdated.
-fn problems(member: &wire::Member) -> Vec<&'static str> {
-    if member.silent {
-        return vec!["does not answer"];
-    }
-    let health = member.health.clone().unwrap_or_default();
-    let problems = [
-        (health.sealed, "sealed"),
-        (health.clock == "skewed", "its clock is wrong"),
-        (health.stale, "out of contact with the quorum"),
-    ];
-    let present = problems.into_iter().filter(|(is_so, _)| *is_so);
-    present.map(|(_, words)| words).collect()
-}
-
-fn member_line(member: &wire::Member, leader: u64, commit: &CommitOutcome) -> String {
+fn member_line(member: &wire::Member, status: &wire::Status) -> String {
     let mut flags = vec![match (member.voter, member.non_voter) {
         (true, _) => "voter",
         (false, true) => "non-voter",
         (false, false) => "learner",
     }];
-    let can_commit = matches!(commit, CommitOutcome::Committed { .. });
-    flags.extend((member.issuing && can_commit).then_some("issuing"));
-    flags.extend((member.node_id == leader).then_some("leader"));
+    let blockers = blockers_of(member, status);
+    let can_issue = member.issuing && blockers.is_empty() && status.commit_probe.is_some();
+    flags.extend(can_issue.then_some("issuing"));
+    flags.extend((member.node_id == status.leader).then_some("leader"));
     flags.extend(member.leaving.then_some("leaving"));
-    flags.extend(problems(member));
+    flags.extend(blockers.into_iter().map(IssuanceBlocker::description));
     let (id, name, address) = (member.node_id, &member.name, &member.api_address);
     format!("{id} {name} at {address} ({})", flags.join(", "))
 }
@@ -210,7 +199,7 @@ fn clock_line(status: &wire::Status) -> String {
     if status.clock == "skewed" {
         line.push_str("; this server cannot lead or issue SVIDs");
     }
-    if status.cluster_time_ahead_ms > 5_000 {
+    if status.cluster_time_ahead_ms > CLUSTER_TIME_AHEAD_MAX_MS {
         let seconds = status.cluster_time_ahead_ms / 1_000;
         line.push_str(&format!(
             "; the cluster's time is {seconds} s ahead, so issuance is paused until the clocks catch up"

@@ -9,6 +9,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::convert::ids::selectors_from_state;
+use mintmark_proto::issuance::blockers_of;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
 use mintmark_proto::mintmark::state::v1::{AuthorityState, Server};
@@ -33,8 +34,6 @@ const MATCHES_MAX: usize = 100;
 const MISSING_SELECTORS_MAX: usize = 4;
 /// Maximum agents per response. An alias may cover the whole fleet.
 const AGENTS_MAX: usize = 10_000;
-/// The clock state of a server with excessive skew.
-const SKEWED: &str = "skewed";
 /// Maximum agents listed in a status.
 const LISTED_AGENTS_MAX: usize = 100;
 
@@ -42,6 +41,7 @@ const LISTED_AGENTS_MAX: usize = 100;
 #[derive(Debug)]
 pub(super) struct LocalStatus {
     pub(super) node_id: u64,
+    pub(super) commit_probe: Option<wire::CommitProbe>,
     /// Whether its vault is sealed.
     pub(super) sealed: bool,
     pub(super) clock: ClockState,
@@ -91,20 +91,6 @@ impl LocalStatus {
         reported.find(|one| one.node_id == node_id).copied()
     }
 
-    /// Returns true if a majority of voters is reachable, counting this server.
-    fn has_quorum(&self, raft: &RaftStatus) -> bool {
-        let there = raft.voters.intersection(&self.reachable_members).count();
-        there.saturating_mul(2) > raft.voters.len()
-    }
-
-    /// Returns true if a server is reachable and reports no problems that block issuance. Older releases do not report
-    /// their health.
-    fn can_issue(&self, node_id: u64) -> bool {
-        let is_well =
-            |health: wire::Health| !health.sealed && !health.stale && health.clock != SKEWED;
-        self.reachable_members.contains(&node_id) && self.health_of(node_id).is_none_or(is_well)
-    }
-
     /// Counts the agents that have a stream to a reachable server.
     fn connected_agents(&self) -> u64 {
         let others = self.health_of_others.iter();
@@ -116,7 +102,6 @@ impl LocalStatus {
 
 fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus) -> wire::Member {
     let node_id = server.node_id;
-    let can_issue = local_status.has_quorum(raft) && local_status.can_issue(node_id);
     wire::Member {
         node_id,
         name: server.name.clone(),
@@ -125,7 +110,7 @@ fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus)
         voter: raft.voters.contains(&node_id),
         non_voter: server.non_voter,
         replication: local_status.replication_to(node_id, raft),
-        issuing: server.issuing && can_issue,
+        issuing: server.issuing,
         leaving: server.leaving,
         silent: !local_status.reachable_members.contains(&node_id),
         matched_index: matched_index(raft, local_status, node_id),
@@ -138,27 +123,49 @@ fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus)
     }
 }
 
-pub(super) fn cluster_status(
+/// Returns the part of the status that determines which members can issue.
+pub(super) fn issuance_status(
     state: &State,
     raft: &RaftStatus,
     local_status: &LocalStatus,
 ) -> wire::Status {
     let members = state.servers();
     let members = members.map(|server| member_status(server, raft, local_status));
+    let ahead = state.last_command_time().since(local_status.now);
+    let mut status = wire::Status {
+        node_id: local_status.node_id,
+        leader: raft.leader.unwrap_or(0),
+        members: members.collect(),
+        commit_probe: local_status.commit_probe.clone(),
+        clock: clock_state_name(local_status.clock).to_owned(),
+        clock_offset_ms: clock_offset_ms(local_status.clock),
+        cluster_time_ahead_ms: u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX),
+        hold: state.issuance_hold().cloned(),
+        ..wire::Status::default()
+    };
+    let blockers = Vec::from_iter(status.members.iter().map(|one| blockers_of(one, &status)));
+    for (member, blockers) in status.members.iter_mut().zip(blockers) {
+        member.issuing &= blockers.is_empty();
+    }
+    status
+}
+
+pub(super) fn cluster_status(
+    state: &State,
+    raft: &RaftStatus,
+    local_status: &LocalStatus,
+) -> wire::Status {
     let streaming_agents = state.streaming_agent_count() as u64;
     let (unconfirmed, overdue) = state.unconfirmed_and_overdue_emergencies();
     let key = state.trust_domain_key();
     let pin = key.and_then(|key| trust_domain_pin(&key.certificate).ok());
     wire::Status {
-        node_id: local_status.node_id,
         role: role_name(raft.role).to_owned(),
         term: raft.term,
-        leader: raft.leader.unwrap_or(0),
         last_log_index: raft.last_log_index.unwrap_or(0),
         applied_index: raft.applied_log_index.unwrap_or(0),
         // Not derivable from the state: it needs disk access.
         audit_log: None,
-        commit_probe: None,
         epoch: state.epoch(),
         trust_domain: state
             .trust_domain()
@@ -166,7 +173,6 @@ pub(super) fn cluster_status(
             .unwrap_or_default(),
         cluster_id: state.cluster_id().map(Vec::from).unwrap_or_default(),
         sealed: local_status.sealed,
-        members: members.collect(),
         audit_size: state.audit_size(),
         audit_root: state.audit_root().to_vec(),
         bundle_sequence: state.bundle_sequence(),
@@ -174,19 +180,9 @@ pub(super) fn cluster_status(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         started_at_ms: local_status.started_at.unix_millis(),
         trust_domain_key_pin: pin.map(Vec::from).unwrap_or_default(),
-        clock: clock_state_name(local_status.clock).to_owned(),
-        clock_offset_ms: clock_offset_ms(local_status.clock),
-        cluster_time_ahead_ms: u64::try_from(
-            state
-                .last_command_time()
-                .since(local_status.now)
-                .as_millis(),
-        )
-        .unwrap_or(u64::MAX),
         differing_members: local_status.diverged_member_count as u64,
         format: state.format_version(),
         understood_format: local_status.common_format_version.unwrap_or(0),
-        hold: state.issuance_hold().cloned(),
         rebirth: state.epoch_start().cloned(),
         backed_up_at_ms: state.last_backup_time().map_or(0, Timestamp::unix_millis),
         unconfirmed_emergencies: u32::try_from(unconfirmed).unwrap_or(u32::MAX),
@@ -210,6 +206,7 @@ pub(super) fn cluster_status(
         witnesses: witnesses::witness_status(state, local_status.now),
         streaming_agents,
         connected_agents: local_status.connected_agents().min(streaming_agents),
+        ..issuance_status(state, raft, local_status)
     }
 }
 

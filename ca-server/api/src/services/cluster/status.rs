@@ -1,10 +1,11 @@
 //! Collects the cluster's status for `GetStatus` and the status page.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::{Clock, Timestamp};
+use mintmark_proto::issuance::{IssuanceBlockers, blockers_of};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_runtime::hardening::open_files_max;
 use mintmark_runtime::job_failures::JobFailures;
@@ -31,14 +32,44 @@ impl StatusReader {
     /// Returns the cluster's status as seen by this server.
     #[must_use]
     pub fn status(&self) -> wire::Status {
-        self.status_with_unreachable(&BTreeSet::new())
+        self.probed_status(&BTreeSet::new(), None)
     }
 
-    /// Like [`Self::status`], but takes the set of members that have just failed to respond.
-    pub(super) fn status_with_unreachable(&self, unreachable: &BTreeSet<u64>) -> wire::Status {
+    /// Returns why each member cannot issue, by node ID. Unlike the full status, this does not scan the agents.
+    #[must_use]
+    pub fn blockers_by_member(&self) -> BTreeMap<u64, IssuanceBlockers> {
+        let own = self.local_status(&BTreeSet::new(), None);
+        let raft = self.consensus.watch_status().borrow().clone();
+        let status = self
+            .consensus
+            .read(|state| responses::issuance_status(state, &raft, &own));
+        let members = status.members.iter();
+        members
+            .map(|one| (one.node_id, blockers_of(one, &status)))
+            .collect()
+    }
+
+    /// Like [`Self::status`], but takes the members that have just failed to respond, and the result of a test commit.
+    pub(super) fn probed_status(
+        &self,
+        unreachable: &BTreeSet<u64>,
+        commit_probe: Option<wire::CommitProbe>,
+    ) -> wire::Status {
+        let own = self.local_status(unreachable, commit_probe);
+        let raft = self.consensus.watch_status().borrow().clone();
+        self.consensus
+            .read(|state| responses::cluster_status(state, &raft, &own))
+    }
+
+    fn local_status(
+        &self,
+        unreachable: &BTreeSet<u64>,
+        commit_probe: Option<wire::CommitProbe>,
+    ) -> LocalStatus {
         let consensus = &self.consensus;
         let healths = consensus.member_health();
-        let own = LocalStatus {
+        LocalStatus {
+            commit_probe,
             node_id: consensus.node_id(),
             sealed: self.seal.is_sealed(),
             clock: consensus.check_clock(),
@@ -56,8 +87,6 @@ impl StatusReader {
             servers_in_other_epochs: self.other_epochs.servers(),
             started_at: self.started_at,
             open_files_max: open_files_max(),
-        };
-        let raft = consensus.watch_status().borrow().clone();
-        consensus.read(|state| responses::cluster_status(state, &raft, &own))
+        }
     }
 }

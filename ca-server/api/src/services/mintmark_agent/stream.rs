@@ -13,7 +13,7 @@ use mintmark_fanout::large_updates::LargeUpdatePermit;
 use mintmark_fanout::update::{
     AgentSyncState, AgentUpdate, ResumePoint, position_from_wire, position_to_wire,
 };
-use mintmark_fanout::{PushStreams, STALENESS_CHECK_INTERVAL, StreamSubscription, is_stale};
+use mintmark_fanout::{PushStreams, STALENESS_CHECK_INTERVAL, StreamSubscription};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::agent::v1::server_message::Body;
@@ -223,7 +223,7 @@ impl Session {
             .count_visited(self.told.take_entries_visited());
         self.large_update = self.admit(news.as_ref().map_or(0, AgentUpdate::size))?;
         let age = self.guard.consensus.time_since_quorum();
-        let stale = is_stale(age);
+        let stale = self.push_streams.reports_stale(age);
         // Send the staleness status before the update, so that an agent looking for a better server can evaluate this
         // server immediately.
         let flipped = (stale != self.told_stale).then(|| staleness(age, stale));

@@ -1,0 +1,200 @@
+//! Every report of a server's health matches what the server does, on an in-memory network whose links fail one way.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ca_server::config::{RawConfig, RawJoin};
+use ca_server::{RunningServer, Server};
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::issuance::{IssuanceBlocker, blockers_of};
+use mintmark_proto::mintmark::cluster::v1::{CreateServerTokenRequest, GetStatusRequest};
+use mintmark_proto::spire::svid::MintJwtsvidRequest;
+use mintmark_proto::spire::svid::svid_client::SvidClient;
+use mintmark_proto::spire::types::Spiffeid;
+use mintmark_runtime::network::{Address, ConnectionPeer, Network as _};
+use mintmark_runtime::task::Tasks;
+use mintmark_runtime::testing::MemoryHost;
+use tokio::io::copy_bidirectional;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::harness::{PATIENCE, TRUST_DOMAIN, admin, cluster};
+
+/// Long enough for every server to notice a change.
+const SETTLING_TIME: Duration = Duration::from_secs(13);
+
+/// Servers are numbered from 1, and the first is the leader.
+struct Site {
+    host: MemoryHost,
+    servers: Vec<RunningServer>,
+    /// The source and destination of each link that is down.
+    cuts: watch::Sender<BTreeSet<(IpAddr, IpAddr)>>,
+    tasks: Tasks,
+}
+
+fn ip(server: u8) -> IpAddr {
+    IpAddr::from([127, 0, 1, server])
+}
+
+fn address(server: u8, port: u16) -> Address {
+    Address::parse(&format!("{}:{port}", ip(server))).unwrap()
+}
+
+impl Site {
+    async fn start(voters: u8) -> Self {
+        let mut site = Self {
+            host: MemoryHost::new(Timestamp::from_unix_secs(1_800_000_000), 0),
+            servers: Vec::new(),
+            cuts: watch::Sender::default(),
+            tasks: Tasks::new(),
+        };
+        for number in 1..=voters {
+            site.add_server(number, false).await;
+            let added = site.servers.last().unwrap();
+            timeout(PATIENCE, added.wait_until_ready()).await.unwrap();
+        }
+        let mut raft = site.servers[0].consensus().watch_status();
+        let promoted = raft.wait_for(|now| now.voters.len() == usize::from(voters));
+        timeout(PATIENCE, promoted).await.unwrap().unwrap();
+        site
+    }
+
+    async fn add_server(&mut self, number: u8, non_voter: bool) {
+        let mut raw = RawConfig {
+            trust_domain: TRUST_DOMAIN.to_owned(),
+            data_dir: "/mintmark/data".into(),
+            name: Some(format!("ca{number}")),
+            ..RawConfig::default()
+        };
+        raw.listen.api = Some(address(number, 8081).to_string());
+        raw.listen.peer = Some(address(number, 8082).to_string());
+        raw.listen.advertise_peer = Some(address(number, 9082).to_string());
+        raw.listen.admin_socket = Some(format!("/run/ca{number}.sock").into());
+        if let Some(first) = self.servers.first() {
+            let request = CreateServerTokenRequest {
+                ttl_seconds: 600,
+                non_voter,
+            };
+            let made = cluster(first).create_server_token(request).await;
+            let made = made.unwrap().into_inner();
+            raw.join = Some(RawJoin {
+                address: first.api_address().to_owned(),
+                token: Some(made.token),
+                token_file: None,
+                pin: hex::encode(made.pin),
+            });
+        }
+        self.relay(number, 9082, move || address(number, 8082))
+            .await;
+        let host = MemoryHost {
+            clock: self.host.clock,
+            network: self.host.network.from_address(ip(number)),
+            ..MemoryHost::new(Timestamp::UNIX_EPOCH, number.into())
+        };
+        let server = Server::start(host.host(), raw.check(&|_| None).unwrap());
+        self.servers.push(server.await.unwrap());
+    }
+
+    /// Forwards each connection to `target()`, until its link is cut.
+    async fn relay(&self, number: u8, port: u16, target: impl Fn() -> Address + Send + 'static) {
+        let network = self.host.network.clone();
+        let mut listener = network.listen(&address(number, port)).await.unwrap();
+        let (tasks, cuts) = (self.tasks.clone(), self.cuts.clone());
+        self.tasks.spawn("relay", async move {
+            while let Ok((mut near, ConnectionPeer::Tcp(source))) = listener.accept().await {
+                let target = target();
+                let Ok(mut far) = network.connect(&target).await else {
+                    continue;
+                };
+                let (mut cuts, link) = (cuts.subscribe(), (source.ip(), ip(number)));
+                tasks.spawn("link", async move {
+                    let is_cut = async { cuts.wait_for(|cuts| cuts.contains(&link)).await.is_ok() };
+                    tokio::select! {
+                        biased;
+                        _ = is_cut => {}
+                        _ = copy_bidirectional(&mut near, &mut far) => {}
+                    }
+                });
+            }
+        });
+    }
+
+    /// Cuts exactly these links.
+    fn cut(&self, links: &[(u8, u8)]) {
+        let links = links.iter().map(|(from, to)| (ip(*from), ip(*to)));
+        self.cuts.send_replace(links.collect());
+    }
+
+    /// Checks the last server's behaviour and own reports, and what the `observers` report about it.
+    async fn expect(&self, blocker: Option<IssuanceBlocker>, observers: &[usize]) {
+        sleep(SETTLING_TIME).await;
+        let (server, can_issue) = (self.servers.last().unwrap(), blocker.is_none());
+        let request = MintJwtsvidRequest {
+            id: Some(Spiffeid {
+                trust_domain: TRUST_DOMAIN.to_owned(),
+                path: "/web".to_owned(),
+            }),
+            audience: vec!["test".to_owned()],
+            ..MintJwtsvidRequest::default()
+        };
+        let minted = SvidClient::new(admin(server)).mint_jwtsvid(request).await;
+        assert_eq!(minted.is_ok(), can_issue, "{blocker:?}: {minted:?}");
+        assert_eq!(
+            server.unmet_conditions().is_empty(),
+            can_issue,
+            "{blocker:?}"
+        );
+        assert_eq!(server.push_streams().was_stale(), !can_issue, "{blocker:?}");
+        let series = format!(
+            "mintmark_member_can_issue{{member=\"{}\",reason=\"{}\"}} {}",
+            server.consensus().node_id(),
+            blocker.map_or("none", IssuanceBlocker::id),
+            u8::from(can_issue)
+        );
+        for number in observers {
+            let observer = &self.servers[number - 1];
+            let status = cluster(observer).get_status(GetStatusRequest {}).await;
+            let status = status.unwrap().into_inner();
+            let (member, others) = status.members.split_last().unwrap();
+            assert_eq!(
+                blockers_of(member, &status).pop_first(),
+                blocker,
+                "on ca{number}"
+            );
+            assert_eq!(member.issuing, can_issue, "on ca{number}");
+            assert!(
+                others.iter().all(|one| one.issuing != one.silent),
+                "{others:?}"
+            );
+            let metrics = observer.metrics().registry().prometheus_text().unwrap();
+            assert!(metrics.contains(&series), "{series} on ca{number}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_server_names_a_member_that_cannot_issue_until_its_link_returns() {
+    let mut site = Box::pin(Site::start(3)).await;
+    let unheard = |site: &Site| {
+        site.servers[0]
+            .consensus()
+            .member_health()
+            .own_health()
+            .unheard_members
+    };
+    site.cut(&[(3, 1)]);
+    site.expect(Some(IssuanceBlocker::LeaderUnreachable), &[1, 2, 3])
+        .await;
+    assert_eq!(unheard(&site), [3]);
+    site.cut(&[(1, 3)]);
+    site.expect(Some(IssuanceBlocker::NoQuorum), &[2, 3]).await;
+    assert!(unheard(&site).is_empty());
+
+    site.cut(&[(4, 2), (4, 3)]);
+    site.add_server(4, true).await;
+    site.expect(Some(IssuanceBlocker::ClockUnknown), &[1, 2, 3, 4])
+        .await;
+    site.cut(&[]);
+    site.expect(None, &[1, 2, 3, 4]).await;
+}
