@@ -15,7 +15,7 @@ use mintmark_consensus::Consensus;
 use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, ClientAuth, server_config};
 use mintmark_runtime::drain::DrainWatch;
-use mintmark_runtime::grpc::{ConnectionLimits, GrpcLimits, GrpcServer};
+use mintmark_runtime::grpc::{ClosePolicy, ConnectionLimits, GrpcLimits, GrpcServer};
 use mintmark_runtime::hardening::{open_files_max, tcp_connections_within};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::{HttpServer, probe_router};
@@ -215,6 +215,7 @@ impl ClientListeners {
         let api = GrpcServer::new(routes.clone(), Arc::clone(&host.entropy))
             .with_limits(limits)
             .with_tls(tls)
+            .with_close_policy(close_while_not_ready(readiness.clone()))
             .with_metrics(metrics.api_listener.clone());
         let admin = GrpcServer::new(routes, Arc::clone(&host.entropy))
             .with_metrics(metrics.admin_listener.clone());
@@ -244,6 +245,22 @@ impl ClientListeners {
             });
         }
     }
+}
+
+/// A load balancer stops routing new connections to a server that is not ready, but keeps the existing ones. Istio's
+/// proxies and SPIRE's agents retry on their connection, so the server must close it.
+///
+/// Our own agents make none of these calls. They keep their push stream until they have found another server.
+fn close_while_not_ready(readiness: Readiness) -> ClosePolicy {
+    const PATH_PREFIXES: [&str; 4] = [
+        "/istio.v1.auth.",
+        "/spire.api.server.svid.",
+        "/spire.api.server.entry.v1.Entry/GetAuthorizedEntries",
+        "/spire.api.server.entry.v1.Entry/SyncAuthorizedEntries",
+    ];
+    Arc::new(move |path: &str| {
+        PATH_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) && !readiness.is_ready()
+    })
 }
 
 /// Returns the configured connection limits, capped by the open-file limit.

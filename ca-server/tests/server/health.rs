@@ -2,16 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use ca_server::config::{RawConfig, RawJoin};
 use ca_server::{RunningServer, Server};
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::tls::tls_client_config;
+use mintmark_istio::settings::{RawIstio, RawIstioCluster};
 use mintmark_proto::issuance::{IssuanceBlocker, blockers_of};
+use mintmark_proto::istio::auth::IstioCertificateRequest;
+use mintmark_proto::istio::auth::istio_certificate_service_client::IstioCertificateServiceClient;
 use mintmark_proto::mintmark::cluster::v1::{CreateServerTokenRequest, GetStatusRequest};
 use mintmark_proto::spire::svid::MintJwtsvidRequest;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_proto::spire::types::Spiffeid;
+use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::network::{Address, ConnectionPeer, Network as _};
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::testing::MemoryHost;
@@ -19,7 +26,7 @@ use tokio::io::copy_bidirectional;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::harness::{PATIENCE, TRUST_DOMAIN, admin, cluster};
+use crate::harness::{PATIENCE, TRUST_DOMAIN, admin, bundle, cluster, set, trust};
 
 /// Long enough for every server to notice a change.
 const SETTLING_TIME: Duration = Duration::from_secs(13);
@@ -65,6 +72,10 @@ impl Site {
             trust_domain: TRUST_DOMAIN.to_owned(),
             data_dir: "/mintmark/data".into(),
             name: Some(format!("ca{number}")),
+            istio: Some(RawIstio {
+                dns_names: vec!["ca.example.org".to_owned()],
+                clusters: [("mesh".to_owned(), RawIstioCluster::default())].into(),
+            }),
             ..RawConfig::default()
         };
         raw.listen.api = Some(address(number, 8081).to_string());
@@ -197,4 +208,48 @@ async fn every_server_names_a_member_that_cannot_issue_until_its_link_returns() 
         .await;
     site.cut(&[]);
     site.expect(None, &[1, 2, 3, 4]).await;
+}
+
+/// Like ztunnel, the client is a tonic channel that reconnects only when its connection ends.
+#[tokio::test(start_paused = true)]
+async fn a_proxy_that_retries_on_one_connection_leaves_a_server_without_a_quorum() {
+    let site = Box::pin(Site::start(3)).await;
+    let connections = Arc::new(AtomicU8::new(0));
+    let counted = Arc::clone(&connections);
+    let balance = move || match counted.fetch_add(1, Ordering::SeqCst) {
+        0 => address(3, 8081),
+        _ => address(2, 8081),
+    };
+    site.relay(9, 8081, balance).await;
+    let (host, roots) = (site.host.host(), bundle(&site.servers[0]).await);
+    let tls = Arc::new(tls_client_config(host.clock, trust(set(roots))).unwrap());
+    let target = DialTarget::Tcp {
+        address: address(9, 8081),
+        tls: Some(Arc::new(move || Arc::clone(&tls))),
+    };
+    let channel = create_channel(host.network, target, ChannelOptions::default());
+    let mut client = IstioCertificateServiceClient::new(channel);
+    // No Kubernetes cluster is configured, so a healthy server also refuses, but with a different error.
+    let mut request_certificate = async || {
+        let mut request = tonic::Request::new(IstioCertificateRequest {
+            csr: "-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n"
+                .to_owned(),
+            ..IstioCertificateRequest::default()
+        });
+        let headers = request.metadata_mut();
+        headers.insert("authorization", "Bearer token".parse().unwrap());
+        headers.insert("clusterid", "mesh".parse().unwrap());
+        let refusal = client.create_certificate(request).await.unwrap_err();
+        sleep(Duration::from_secs(1)).await;
+        let code = refusal.message().split(':').next().unwrap().to_owned();
+        (code, connections.load(Ordering::SeqCst))
+    };
+    let (healthy, _) = request_certificate().await;
+    assert_eq!(request_certificate().await, (healthy.clone(), 1));
+
+    site.cut(&[(1, 3), (3, 1), (2, 3), (3, 2)]);
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(request_certificate().await, ("MM-1304".to_owned(), 1));
+    assert_eq!(request_certificate().await, (healthy.clone(), 2));
+    assert_eq!(request_certificate().await, (healthy, 2));
 }

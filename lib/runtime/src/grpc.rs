@@ -23,11 +23,13 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mintmark_identity::entropy::{Entropy, draw_u64};
+use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
 
+use self::close_policy::CloseCheck;
 use self::deadline::CallDeadlines;
 use self::open_calls::OpenCalls;
 use self::preface::{HttpVersion, detect_http_version};
@@ -47,6 +49,7 @@ use crate::tls::ServerConfigSource;
 
 pub mod authority_header;
 mod channel;
+mod close_policy;
 mod deadline;
 mod filtered_stream;
 mod hpack;
@@ -58,6 +61,7 @@ mod response_body;
 pub mod status;
 
 pub use self::channel::{ChannelOptions, DialTarget, NewTlsConnection, create_channel};
+pub use self::close_policy::ClosePolicy;
 pub use self::introspection::{ReflectionError, ServiceHealth, with_health, with_reflection};
 
 /// Limits of one gRPC listener.
@@ -184,6 +188,8 @@ pub struct GrpcServer {
     pub entropy: Arc<dyn Entropy>,
     /// Connection metrics.
     pub metrics: ListenerMetrics,
+    /// Selects the calls after which the server sends GOAWAY.
+    pub close_policy: Option<ClosePolicy>,
 }
 
 impl std::fmt::Debug for GrpcServer {
@@ -203,6 +209,7 @@ struct ListenerContext {
     tls: Option<ServerConfigSource>,
     entropy: Arc<dyn Entropy>,
     metrics: ListenerMetrics,
+    close_policy: Option<ClosePolicy>,
     tasks: Tasks,
     drain: DrainWatch,
 }
@@ -218,6 +225,7 @@ impl GrpcServer {
             tls: None,
             entropy,
             metrics: ListenerMetrics::default(),
+            close_policy: None,
         }
     }
 
@@ -249,6 +257,13 @@ impl GrpcServer {
         self
     }
 
+    /// Sets the policy for closing a connection after a call.
+    #[must_use]
+    pub fn with_close_policy(mut self, policy: ClosePolicy) -> Self {
+        self.close_policy = Some(policy);
+        self
+    }
+
     /// Accepts connections until draining starts. Open connections keep running in `tasks`, hold a drain guard, and
     /// close when the drain ends.
     pub fn serve(
@@ -267,6 +282,7 @@ impl GrpcServer {
                 tls: self.tls,
                 entropy: self.entropy,
                 metrics: self.metrics,
+                close_policy: self.close_policy,
                 tasks: tasks.clone(),
                 drain: drain.clone(),
             });
@@ -296,6 +312,7 @@ struct Connection {
     messages: MessageLimits,
     /// Tracked only if the connection is to be closed when idle.
     calls: Option<OpenCalls>,
+    close: Arc<Notify>,
 }
 
 impl ListenerContext {
@@ -381,11 +398,13 @@ impl ListenerContext {
             .keep_alive_interval(self.limits.keep_alive_interval)
             .keep_alive_timeout(self.limits.keep_alive_timeout);
         let calls = is_strangers.then(OpenCalls::default);
+        let close = Arc::new(Notify::new());
         let connection = Arc::new(Connection {
             info,
             slot: Arc::new(place),
             messages: terms.messages,
             calls: calls.clone(),
+            close: Arc::clone(&close),
         });
         let shared = Arc::clone(self);
         let service = hyper::service::service_fn(move |request| {
@@ -399,7 +418,7 @@ impl ListenerContext {
             let served = serve_connection(
                 connection,
                 |connection| Pin::new(&mut **connection.get_mut()).graceful_shutdown(),
-                self.ceased(calls),
+                self.ceased(calls, &close),
                 self.lifetime(),
             );
             match served.await {
@@ -410,18 +429,23 @@ impl ListenerContext {
         }
     }
 
-    /// Completes when a connection with call tracking has been idle for too long.
-    async fn ceased(&self, calls: Option<OpenCalls>) {
+    /// Completes when `close` is notified, or a connection with call tracking has been idle for too long.
+    async fn ceased(&self, calls: Option<OpenCalls>, close: &Notify) {
         let Some(calls) = calls else {
-            return std::future::pending().await;
+            return close.notified().await;
         };
         let strangers = &self.limits.anonymous_clients;
         let (first, next) = (
             strangers.first_call_timeout,
             strangers.between_calls_timeout,
         );
-        calls.wait_until_idle(first, next).await;
-        self.metrics.idle_connections_closed.inc();
+        tokio::select! {
+            biased;
+            () = close.notified() => {}
+            () = calls.wait_until_idle(first, next) => {
+                self.metrics.idle_connections_closed.inc();
+            }
+        }
     }
 
     fn lifetime(&self) -> ConnectionLifetime {
@@ -442,6 +466,11 @@ impl ListenerContext {
         connection: Arc<Connection>,
         mut request: Request<Incoming>,
     ) -> Result<Response<Body>, Infallible> {
+        let _close_check = self.close_policy.as_ref().map(|policy| CloseCheck {
+            policy,
+            uri: request.uri().clone(),
+            close: &connection.close,
+        });
         let open = connection.calls.as_ref().map(OpenCalls::begin);
         let headers = request.headers();
         let begun = CallDeadlines::from_headers(headers, self.limits.default_deadline).and_then(
