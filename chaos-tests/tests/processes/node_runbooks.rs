@@ -178,6 +178,20 @@ fn a_workload_with_a_mistyped_parent_gets_its_identity() {
 }
 
 #[test]
+fn explain_names_an_offline_node_and_a_banned_one() {
+    let mut site = Site::start();
+    site.register(NODE);
+    let explain = "mintmark explain --spiffe-id spiffe://example.org/web";
+    site.wait_for(SERVER, explain, "an attested node is authorized");
+    site.wait_for(SERVER, "mintmark doctor", "all agents are connected");
+    site.daemons.last_mut().unwrap().kill().unwrap();
+    site.wait_for(SERVER, explain, "but node/web-1 has been offline since 2");
+    site.step(SERVER, "mintmark agent ban node/web-1");
+    let printed = site.wait_for(SERVER, explain, "but node/web-1 is banned");
+    assert!(!printed.contains("no attested node"), "{printed}");
+}
+
+#[test]
 fn an_evicted_agent_rejoins_and_serves_its_entries() {
     let mut site = Site::start();
     site.register(NODE);

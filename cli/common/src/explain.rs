@@ -2,6 +2,7 @@
 //! and the console.
 
 mod explanation;
+mod unavailable_nodes;
 
 use mintmark_client::BoxFuture;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
@@ -18,6 +19,7 @@ use mintmark_proto::spire::entry::ListEntriesRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 
 pub use self::explanation::{Explanation, RegisteredEntry};
+use self::unavailable_nodes::locate_nodes;
 use crate::local_selectors::{join_reasons, no_local_match_reason};
 use crate::spiffe_id::{closest_id, spiffe_id_from_wire};
 
@@ -74,7 +76,12 @@ pub fn explain<'a>(
         };
         let central = ask_server(asked, context).await;
         if let Ok(central) = &central {
-            explanation.merge_server_response(central);
+            // Other nodes are irrelevant if this one serves the identity.
+            let located = match explanation.matches.is_empty() {
+                true => Box::pin(locate_nodes(&central.matches, context)).await,
+                false => None,
+            };
+            explanation.merge_server_response(central, &located.unwrap_or_default());
         }
         if let (ExplainSubject::Process(pid), Err(failure)) = (subject, &local)
             && failure.exit() == Exit::NotFound
@@ -129,7 +136,10 @@ async fn explain_selectors(
         selectors: selectors.iter().map(Into::into).collect(),
     };
     let found = ask_server(asked, context).await?;
-    Ok(Explanation::for_any_machine(selectors, &found))
+    let located = Box::pin(locate_nodes(&found.matches, context))
+        .await
+        .unwrap_or_default();
+    Ok(Explanation::for_any_machine(selectors, &found, &located))
 }
 
 async fn ask_agent(

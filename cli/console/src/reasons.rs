@@ -249,7 +249,14 @@ fn tables(found: &Explanation, elsewhere: &[&str]) -> Vec<Table> {
     let fitting = found.registered.iter().filter(is_fitting);
     let fitting = fitting.map(|one| row(&one.spiffe_id, &one.entry_id, Cell::good("matches")));
     let near = found.near.iter();
-    let near = near.map(|one| (&one.spiffe_id, &one.entry_id, &one.missing, true));
+    let near = near.map(|one| {
+        (
+            &one.spiffe_id,
+            &one.entry_id,
+            &one.missing,
+            None::<&RegisteredEntry>,
+        )
+    });
     let known: Vec<&String> = found
         .matches
         .iter()
@@ -260,24 +267,18 @@ fn tables(found: &Explanation, elsewhere: &[&str]) -> Vec<Table> {
         .registered
         .iter()
         .filter(|one| !known.contains(&&one.entry_id) && !is_fitting(one))
-        .map(|one| {
-            (
-                &one.spiffe_id,
-                &one.entry_id,
-                &one.missing,
-                !one.agents.is_empty(),
-            )
-        });
-    let others = near
-        .chain(remote)
-        .map(|(id, entry_id, missing, is_served)| {
-            let why = match (missing.as_slice(), is_served) {
-                ([], true) => "registered for other nodes".to_owned(),
-                ([], false) => "no attested node matches its parent ID".to_owned(),
-                (missing, _) => format!("also requires {}", missing.join(" ")),
-            };
-            row(id, entry_id, why.into())
-        });
+        .map(|one| (&one.spiffe_id, &one.entry_id, &one.missing, Some(one)));
+    let others = near.chain(remote).map(|(id, entry_id, missing, entry)| {
+        let why = match (missing.as_slice(), entry) {
+            ([], Some(one)) if one.is_orphaned() => {
+                "no attested node matches its parent ID".to_owned()
+            }
+            ([], Some(one)) if one.agents.is_empty() => one.unavailable_nodes.join(", "),
+            ([], _) => "registered for other nodes".to_owned(),
+            (missing, _) => format!("also requires {}", missing.join(" ")),
+        };
+        row(id, entry_id, why.into())
+    });
     let matching: Vec<_> = gets.chain(fitting).take(ROWS_MAX).collect();
     let tables = [
         ("Matching identities", "State", matching),

@@ -996,6 +996,9 @@ pub mod explain_entries_response {
         pub missing: ::prost::alloc::vec::Vec<super::super::super::state::v1::Selector>,
         #[prost(string, repeated, tag = "3")]
         pub agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// some of the agents that match the parent, but are banned
+        #[prost(string, repeated, tag = "4")]
+        pub banned_agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

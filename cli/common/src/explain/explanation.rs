@@ -9,6 +9,7 @@ use mintmark_proto::mintmark::cluster::v1 as cluster;
 use mintmark_proto::mintmark::state::v1 as state;
 use serde::Serialize;
 
+use super::unavailable_nodes::describe_unavailable;
 use crate::local_selectors::join_reasons;
 use crate::selector_typos::describe_problem;
 
@@ -70,6 +71,9 @@ pub struct RegisteredEntry {
     selectors: Vec<String>,
     pub missing: Vec<String>,
     pub agents: Vec<String>,
+    /// A description of each node that matches the parent, but is banned or offline.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unavailable_nodes: Vec<String>,
 }
 
 fn selector_texts(selectors: &[state::Selector]) -> Vec<String> {
@@ -143,6 +147,21 @@ impl NearMatchEntry {
 }
 
 impl RegisteredEntry {
+    /// Returns a clause that names the first unavailable nodes, or an empty string.
+    fn unavailable_clause(&self) -> String {
+        match self.unavailable_nodes.as_slice() {
+            [] => String::new(),
+            [only] => format!(", but {only}"),
+            [one, other] => format!(", but {one}, and {other}"),
+            [one, ..] => format!(", but {one}, and more nodes are banned or offline"),
+        }
+    }
+
+    /// Returns true if no node matches the parent, not even a banned one.
+    pub fn is_orphaned(&self) -> bool {
+        self.agents.is_empty() && self.unavailable_nodes.is_empty()
+    }
+
     /// Describes the selectors that the process lacks.
     fn difference(&self) -> String {
         let id = &self.spiffe_id;
@@ -153,14 +172,17 @@ impl RegisteredEntry {
     }
 
     fn line(&self) -> String {
-        let parent = match self.agents.is_empty() {
+        let parent = match self.is_orphaned() {
             true => format!("{}, which no attested node has", self.parent_id),
             false => self.parent_id.clone(),
         };
         format!("{} below {parent}", self.spiffe_id)
     }
 
-    fn new(found: &cluster::explain_entries_response::Match) -> Self {
+    fn new(
+        found: &cluster::explain_entries_response::Match,
+        located: &cluster::LocateAgentsResponse,
+    ) -> Self {
         let entry = found.entry.clone().unwrap_or_default();
         Self {
             entry_id: entry.id,
@@ -169,6 +191,7 @@ impl RegisteredEntry {
             selectors: selector_texts(&entry.selectors),
             missing: selector_texts(&found.missing),
             agents: found.agents.clone(),
+            unavailable_nodes: describe_unavailable(found, located),
         }
     }
 
@@ -183,8 +206,11 @@ impl RegisteredEntry {
         } else {
             self.agents.join(", ")
         };
+        let nodes = [&[agents][..], &self.unavailable_nodes[..]]
+            .concat()
+            .join("\n  ");
         format!(
-            "{} (entry {}) with parent {}{missing}\n  served by {agents}",
+            "{} (entry {}) with parent {}{missing}\n  served by {nodes}",
             self.spiffe_id, self.entry_id, self.parent_id
         )
     }
@@ -195,21 +221,30 @@ impl Explanation {
     pub(super) fn for_any_machine(
         selectors: &[Selector],
         response: &cluster::ExplainEntriesResponse,
+        located: &cluster::LocateAgentsResponse,
     ) -> Self {
         let mut explanation = Self {
             is_for_any_machine: true,
             selectors: selectors.iter().map(ToString::to_string).collect(),
             ..Self::default()
         };
-        explanation.merge_server_response(response);
+        explanation.merge_server_response(response, located);
         explanation.verdict = explanation.verdict_anywhere() + explanation.caveat();
         explanation
     }
 
-    pub(super) fn merge_server_response(&mut self, response: &cluster::ExplainEntriesResponse) {
+    pub(super) fn merge_server_response(
+        &mut self,
+        response: &cluster::ExplainEntriesResponse,
+        located: &cluster::LocateAgentsResponse,
+    ) {
         self.server_asked = true;
         self.truncated = response.truncated;
-        self.registered = response.matches.iter().map(RegisteredEntry::new).collect();
+        self.registered = response
+            .matches
+            .iter()
+            .map(|found| RegisteredEntry::new(found, located))
+            .collect();
     }
 
     /// Returns true if a local agent responded, so that the explanation applies to its node.
@@ -289,6 +324,15 @@ impl Explanation {
         // An entry that fully matches but has a different parent is considered a closer match than a local entry with a
         // missing selector.
         match self.registered.iter().find(|r| r.missing.is_empty()) {
+            Some(entry) if !entry.unavailable_nodes.is_empty() => {
+                let (id, clause) = (&entry.spiffe_id, entry.unavailable_clause());
+                let nodes = match entry.agents.len() {
+                    1.. if self.is_for_one_node() => " for other nodes".to_owned(),
+                    0 | 1 => String::new(),
+                    count => format!(" for {count} nodes"),
+                };
+                return format!("{id} is registered{nodes}{clause}");
+            }
             Some(elsewhere) if elsewhere.agents.is_empty() => {
                 return format!(
                     "{} is registered, but no attested node is authorized to serve it: check its parent ID",
@@ -329,7 +373,17 @@ impl Explanation {
         if let Some(given) = matching().find(served) {
             let (id, count) = (&given.spiffe_id, given.agents.len());
             let machines = if count == 1 { "machine" } else { "machines" };
-            return format!("a process with these selectors gets {id}, on {count} {machines}");
+            let clause = given.unavailable_clause();
+            return format!(
+                "a process with these selectors gets {id}, on {count} {machines}{clause}"
+            );
+        }
+        if let Some(banned) = matching().find(|one| !one.is_orphaned()) {
+            return format!(
+                "{} matches{}",
+                banned.spiffe_id,
+                banned.unavailable_clause()
+            );
         }
         if let Some(unserved) = matching().next() {
             let (id, parent) = (&unserved.spiffe_id, &unserved.parent_id);

@@ -34,6 +34,8 @@ const MATCHES_MAX: usize = 100;
 const MISSING_SELECTORS_MAX: usize = 4;
 /// Maximum agents per response. An alias may cover the whole fleet.
 const AGENTS_MAX: usize = 10_000;
+/// Maximum banned agents per entry.
+const BANNED_AGENTS_MAX: usize = 10;
 /// Maximum agents listed in a status.
 const LISTED_AGENTS_MAX: usize = 100;
 
@@ -381,7 +383,17 @@ pub(super) fn explain_entries(
         } else {
             &near.missing_selectors
         };
+        let is_banned = |agent: &&SpiffeId| view.agent(agent).is_some_and(|node| node.banned);
+        // Stop with the list of agents, or every entry would scan the whole fleet.
+        let examined = if agents_left > 0 { AGENTS_MAX } else { 0 };
+        let inactive = near
+            .agents
+            .iter()
+            .take(examined)
+            .filter(|agent| !state.is_active_agent(agent));
+        let banned = inactive.filter(is_banned).take(BANNED_AGENTS_MAX);
         Match {
+            banned_agents: banned.map(ToString::to_string).collect(),
             entry: Some(near.entry.into()),
             missing: missing.iter().map(Into::into).collect(),
             agents,

@@ -9,6 +9,7 @@ fn an_explanation_has_ten_lines_however_many_entries_there_are() {
         missing: vec!["unix:path:/x".to_owned()],
     };
     let registered = |number: usize| RegisteredEntry {
+        unavailable_nodes: Vec::new(),
         entry_id: number.to_string(),
         spiffe_id: id(number),
         parent_id: "spiffe://example.org/node".to_owned(),
@@ -50,6 +51,7 @@ fn an_explanation_has_ten_lines_however_many_entries_there_are() {
 #[test]
 fn selectors_without_a_machine_say_what_is_missing_or_who_serves_it() {
     let registered = |missing: &[&str], agents: &[&str]| RegisteredEntry {
+        unavailable_nodes: Vec::new(),
         entry_id: "e".to_owned(),
         spiffe_id: "spiffe://example.org/web".to_owned(),
         parent_id: "spiffe://example.org/node".to_owned(),
@@ -177,7 +179,8 @@ fn the_verdict_says_when_the_server_stopped_early() {
             matches: Vec::new(),
             truncated,
         };
-        let verdict = Explanation::for_any_machine(&[], &response).verdict;
+        let located = cluster::LocateAgentsResponse::default();
+        let verdict = Explanation::for_any_machine(&[], &response, &located).verdict;
         assert_eq!(verdict.contains("10,000 entries"), truncated, "{verdict}");
     }
 }
