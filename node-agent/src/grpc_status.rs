@@ -263,6 +263,11 @@ pub(crate) mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
     use super::*;
 
+    pub(crate) fn denied(code: &str) -> Status {
+        let reasons = [(ERROR_DOMAIN, code.to_owned())];
+        with_error_infos(Code::PermissionDenied, code.to_owned(), &reasons)
+    }
+
     fn with_hint(code: &str, delay: Duration) -> Status {
         let reasons = [(ERROR_DOMAIN, code.to_owned())];
         let status = with_error_infos(Code::ResourceExhausted, code.to_owned(), &reasons);

@@ -235,3 +235,25 @@ impl WorkloadSecrets for WorkloadSecretsService {
         })))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mintmark_identity::entropy::SystemEntropy;
+
+    use super::*;
+
+    #[test]
+    fn a_problem_with_the_agents_own_svid_withdraws_no_secret() {
+        for (code, is_kept) in [
+            ("MM-1101", true),
+            ("MM-1104", true),
+            ("MM-1106", true),
+            ("MM-1103", false),
+            ("MM-1212", false),
+        ] {
+            let denied = grpc_status::tests::denied(code);
+            let status = secret_refused("db", &denied, RequestId::draw(&SystemEntropy));
+            assert_eq!(may_keep_secret_after(&status), is_kept, "{code}");
+        }
+    }
+}

@@ -496,3 +496,27 @@ async fn an_agent_gets_a_proof_for_its_own_svid_and_for_a_token() {
     assert_eq!(proved(&agent, issued.leaf).await, hash);
     stop(server).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_stream_gets_heartbeats_only_if_it_asks_for_them() {
+    let mut home = Home::new();
+    let server = home.ready().await;
+    let agent = Agent::new(&server).await;
+    let mut plain = Stream::open(&agent, None).await.unwrap();
+    plain.next().await.unwrap();
+    let begin = message(wire::agent_message::Body::Begin(
+        wire::agent_message::Begin {
+            wants_heartbeats: true,
+            ..Default::default()
+        },
+    ));
+    let messages = tokio_stream::once(begin).chain(tokio_stream::pending());
+    let mut stream = agent.push().sync(messages).await.unwrap().into_inner();
+    for is_heartbeat in [false, true, true] {
+        let next = tokio::time::timeout(2 * PUSHED, stream.message()).await;
+        let body = next.unwrap().unwrap().unwrap().body;
+        assert_eq!(matches!(body, Some(Body::Heartbeat(_))), is_heartbeat);
+    }
+    entry(&server, agent.id(), "/a").await;
+    assert_eq!(plain.next().await.unwrap().entries.len(), 1);
+}

@@ -22,6 +22,7 @@ use chaos_tests::real_processes::wait;
 mod credentials;
 mod istio;
 mod pilot_agent;
+mod withdrawals;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -328,7 +328,9 @@ async fn bra_35_the_agent_spreads_a_change_over_the_streams_of_a_broker() {
         next(&mut stream).await.unwrap();
         streams.push(stream);
     }
-    bed.world.rotate_authority(true);
+    let added = foreign(&bed).1.x509.certificate_der().to_vec();
+    bed.world.with(|inner| inner.old_anchors.push(added));
+    bed.world.republish_bundle();
     let begun = tokio::time::Instant::now();
     let told = streams.iter_mut().map(async |stream| {
         next(stream).await.unwrap();

@@ -202,6 +202,8 @@ pub struct World {
     pub gate: Arc<watch::Sender<bool>>,
     /// Makes this server, and no other, report that it has no leader.
     pub stale: Arc<AtomicBool>,
+    /// Whether this server's streams send nothing, not even heartbeats.
+    silent: Arc<AtomicBool>,
     /// Streams that this server alone was asked for.
     pub streams: Arc<AtomicUsize>,
     /// Of this server alone: it refuses every agent with this code.
@@ -275,6 +277,7 @@ impl World {
             jwt_calls: Arc::default(),
             gate: Arc::new(watch::Sender::new(true)),
             stale: Arc::default(),
+            silent: Arc::default(),
             streams: Arc::default(),
             denies: Arc::default(),
             denials: Arc::default(),
@@ -309,6 +312,7 @@ impl World {
     pub fn by_another_server(&self) -> Self {
         Self {
             stale: Arc::default(),
+            silent: Arc::default(),
             streams: Arc::default(),
             denies: Arc::default(),
             ..self.clone()
@@ -317,6 +321,11 @@ impl World {
 
     pub fn set_stale(&self, stale: bool) {
         self.stale.store(stale, Ordering::SeqCst);
+        self.wake();
+    }
+
+    pub fn set_silent(&self, silent: bool) {
+        self.silent.store(silent, Ordering::SeqCst);
         self.wake();
     }
 
@@ -969,6 +978,11 @@ fn message(body: server_message::Body) -> Result<pb::ServerMessage, Status> {
     Ok(pb::ServerMessage { body: Some(body) })
 }
 
+fn heartbeat() -> Result<pb::ServerMessage, Status> {
+    let heartbeat = pb::Heartbeat { interval_ms: 3_000 };
+    message(server_message::Body::Heartbeat(heartbeat))
+}
+
 fn update(update: pb::Update) -> Result<pb::ServerMessage, Status> {
     message(server_message::Body::Update(update))
 }
@@ -1003,7 +1017,11 @@ async fn serve_stream(
         }
     };
     let mut told_stale = false;
+    let mut heartbeats = tokio::time::interval(Duration::from_secs(3));
     loop {
+        while world.silent.load(Ordering::SeqCst) {
+            changed.changed().await.map_err(|_| ())?;
+        }
         let stale = world.stale.load(Ordering::SeqCst);
         let (banned, evicted, next) = world.with(|inner| {
             let next = inner.history.get(usize::try_from(cursor).unwrap()).cloned();
@@ -1044,6 +1062,7 @@ async fn serve_stream(
                 Ok(Some(said)) => world.hear(said),
                 _ => return Ok(()),
             },
+            _ = heartbeats.tick() => outgoing.send(heartbeat()).await.map_err(|_| ())?,
             () = outgoing.closed() => return Ok(()),
         }
     }

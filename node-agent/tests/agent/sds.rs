@@ -424,14 +424,22 @@ async fn a_stream_without_identity_waits_and_is_served_when_the_entry_lands() {
         "no entry, no answer, no error"
     );
     bed.world.put_entry(entry("a", "/a"));
-    assert_eq!(names(&envoy.next().await.unwrap()), ["default"]);
+    let issued = envoy.next().await.unwrap();
+    assert_eq!(names(&issued), ["default"]);
     bed.world.remove_entry("a");
-    let end = within(envoy.answers.message()).await.unwrap_err();
-    assert_eq!(
-        end.code(),
-        Code::PermissionDenied,
-        "what was given and taken back ends the stream"
-    );
+    // An Envoy that was disconnected during the deletion still holds its certificate.
+    let resumed = DiscoveryRequest {
+        version_info: issued.version_info.clone(),
+        ..request(&["default"])
+    };
+    let first = envoy.next().await.unwrap();
+    let second = Envoy::open(&bed, resumed).await.next().await.unwrap();
+    for placeholder in [first, second] {
+        assert_ne!(
+            certificate(&secrets(&placeholder)[0]),
+            certificate(&secrets(&issued)[0])
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

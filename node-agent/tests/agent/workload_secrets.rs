@@ -9,7 +9,7 @@ use tonic::{Code, Status, Streaming};
 use crate::harness::{Bed, entry, entry_for, header, next, tick, within};
 use crate::sds::{Envoy, generic, request};
 
-async fn watch(bed: &Bed, name: &str) -> Result<Streaming<WatchSecretResponse>, Status> {
+pub async fn watch(bed: &Bed, name: &str) -> Result<Streaming<WatchSecretResponse>, Status> {
     let mut client = WorkloadSecretsClient::with_interceptor(bed.channel(), header());
     let name = name.to_owned();
     let asked = client.watch_secret(WatchSecretRequest { name });

@@ -111,4 +111,8 @@ fn envoy_shows_a_service_the_secret_of_the_moment() {
     wait_for("200", "Bearer first");
     store("rotate", "Bearer second");
     wait_for("200", "Bearer second");
+    dev.json(&["agent", "ban", "node/dev"]);
+    wait::wait_until("the secret is withdrawn", PATIENCE, || {
+        get(&address).filter(|(_, shown)| shown.starts_with("withdrawn-"))
+    });
 }

@@ -1,0 +1,123 @@
+//! What workloads see while the servers cannot issue, and how soon they are served afterwards.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
+
+use crate::{
+    fake_server::FakeServer,
+    harness::{Bed, entry, ids, next, silent, wait_state},
+    sds::{Envoy, request},
+    workload_secrets::watch,
+};
+
+const RECOVERY_MAX: Duration = Duration::from_secs(5);
+
+fn stop_issuing(bed: &Bed, entry_id: &str) {
+    let status = Status::unavailable("no quorum");
+    bed.world
+        .with(|inner| inner.refuse.insert(entry_id.to_owned(), status));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_svid_never_yields_a_partial_set_and_returns_soon_after_the_servers() {
+    let bed = Bed::new().await;
+    let mut short = entry("a", "/a");
+    short.x509_svid_ttl = Some(Duration::from_secs(10));
+    bed.world.put_entry(short);
+    bed.world.put_entry(entry("b", "/b"));
+    let agent = bed.start().await;
+    let mut open = bed.x509().await.unwrap();
+    next(&mut open).await.unwrap();
+    stop_issuing(&bed, "*");
+    wait_state(&agent, |state| state.svids.len() == 1).await;
+    let mut envoy = Envoy::open(&bed, request(&["default"])).await;
+    let refused = bed.first_x509().await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable);
+    assert!(refused.message().contains("no quorum"), "{refused}");
+    sleep(Duration::from_secs(25)).await;
+    assert!(silent(&mut open).await);
+
+    bed.world.with(|inner| inner.refuse.clear());
+    let recovered_at = Instant::now();
+    assert_eq!(ids(&next(&mut open).await.unwrap()), ["/a", "/b"]);
+    envoy.next().await.unwrap();
+    assert!(recovered_at.elapsed() < RECOVERY_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoked_svids_are_replaced_together() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/a"));
+    bed.world.put_entry(entry("b", "/b"));
+    let agent = bed.start().await;
+    let mut open = bed.x509().await.unwrap();
+    next(&mut open).await.unwrap();
+    stop_issuing(&bed, "a");
+    bed.world.rotate_authority(false);
+    wait_state(&agent, |state| state.svids.len() == 1).await;
+    bed.world.with(|inner| inner.refuse.clear());
+    assert_eq!(ids(&next(&mut open).await.unwrap()), ["/a", "/b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_svid_does_not_hide_the_deletion_of_another_entry() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/a"));
+    let _agent = bed.start().await;
+    let mut open = bed.x509().await.unwrap();
+    next(&mut open).await.unwrap();
+    let mut envoy = Envoy::open(&bed, request(&["default"])).await;
+    let before = envoy.next().await.unwrap();
+    stop_issuing(&bed, "*");
+    bed.world.put_entry(entry("b", "/b"));
+    bed.world.remove_entry("a");
+    assert_ne!(envoy.next().await.unwrap().resources, before.resources);
+    let end = timeout(RECOVERY_MAX, open.message()).await.unwrap();
+    assert_eq!(end.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_whose_own_svid_expired_serves_again_soon_after_the_servers() {
+    let mut bed = Bed::new().await;
+    bed.world
+        .with(|inner| inner.agent_ttl = Duration::from_secs(10));
+    bed.world.put_entry(entry("a", "/a"));
+    bed.world.secrets.put("a", "db", "hunter2");
+    let agent = bed.start().await;
+    let mut secret = watch(&bed, "db").await.unwrap();
+    next(&mut secret).await.unwrap();
+    bed.stop_server().await;
+    let mut envoy = Envoy::open(&bed, request(&["secret:db"])).await;
+    sleep(Duration::from_secs(35)).await;
+    bed.world.put_entry(entry("b", "/b"));
+    bed.restart_server().await;
+    let recovered_at = Instant::now();
+    envoy.next().await.unwrap();
+    wait_state(&agent, |state| state.svids.len() == 2).await;
+    assert!(recovered_at.elapsed() < RECOVERY_MAX);
+    assert!(silent(&mut secret).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_keep_an_agent_in_place_and_one_wrong_server_cannot_ban_it() {
+    let mut bed = Bed::new().await;
+    let agent = bed.start().await;
+    let (wrong, healthy) = (bed.world.by_another_server(), bed.world.by_another_server());
+    wrong.set_denies(Some("MM-1103"));
+    let servers = [
+        FakeServer::start(&wrong).await,
+        FakeServer::start(&healthy).await,
+    ];
+    bed.config
+        .server_addresses
+        .extend(servers.iter().map(|one| one.address.clone()));
+    agent.reload(&bed.config, &bed.config);
+    sleep(Duration::from_secs(8)).await;
+    assert_eq!(wrong.denials.load(Ordering::SeqCst), 0);
+    bed.world.set_stale(true);
+    bed.world.put_entry(entry("a", "/a"));
+    wait_state(&agent, |state| state.svids.len() == 1).await;
+    assert!(wrong.denials.load(Ordering::SeqCst) > 0);
+}
