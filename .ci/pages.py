@@ -14,16 +14,7 @@ import sys
 import urllib.parse
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-# The parts of the book and their contents. Each page belongs to the first part that matches.
-PARTS = {
-    "": r"README\.md",
-    "Start": r"docs/(concepts|quickstart|glossary)\.md|docs/guides/first-cluster\.md",
-    "Guides": r"docs/guides/.*",
-    "Runbooks": r"docs/runbooks/.*",
-    "Reference": r"docs/(?!decisions|extending|testing)[^/]*|docs/(configuration|threat-model)/.*|SECURITY\.md|CHANGELOG\.md",
-    "Development": r"ARCHITECTURE\.md|CONTRIBUTING\.md|docs/(extending|testing)\.md",
-    "Decisions": r"docs/decisions/.*",
-}
+INDEX = "docs/README.md"
 SETTINGS = """[book]
 title = "Mintmark"
 language = "en"
@@ -40,15 +31,21 @@ LINK = re.compile(r"(!?)\[((?:[^\[\]]|\[[^\[\]]*\])*)\]\(([^()\s]+)\)")
 
 
 def pages():
-    """All pages, by part and title."""
-    tracked = subprocess.run(["git", "ls-files", "*.md"], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
-    parts = {part: [] for part in PARTS}
+    """All pages with their titles, in the parts and the order of the index."""
+    part_of = {"README.md": "", INDEX: ""}
+    for section in (ROOT / INDEX).read_text().split("\n## ")[1:]:
+        for _, _, target in LINK.findall(section):
+            part_of.setdefault(os.path.normpath(f"docs/{target.partition('#')[0]}"), section.splitlines()[0])
+    tracked = subprocess.run(["git", "ls-files", "docs/*.md"], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     for path in tracked:
-        part = next((part for part, names in PARTS.items() if re.fullmatch(names, path)), None)
-        if part is not None:
-            title = re.search(r"^# (.*)", (ROOT / path).read_text(), flags=re.M)[1]
-            parts[part].append((not path.endswith("README.md"), path if part == "Decisions" else title, title, path))
-    return {part: [(title, path) for _, _, title, path in sorted(found)] for part, found in parts.items()}
+        # A page that the index omits joins the overview of its directory.
+        folder = os.path.dirname(path)
+        part_of.setdefault(path, part_of.get(f"{folder}/README.md") or "Reference")
+    parts = {}
+    for path, part in part_of.items():
+        title = re.search(r"^# (.*)", (ROOT / path).read_text(), flags=re.M)[1]
+        parts.setdefault(part, []).append((title, path))
+    return parts
 
 
 def rewritten(text, page, inside, repository):
