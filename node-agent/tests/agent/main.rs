@@ -17,6 +17,7 @@
 )]
 
 mod attestation;
+mod attestor_outages;
 mod broker;
 mod broker_api;
 mod broker_endpoint;
