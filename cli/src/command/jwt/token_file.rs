@@ -25,7 +25,7 @@ use mintmark_workload_api::error::ClientError;
 const FETCH_OPERATION: &str = "fetch a JWT-SVID";
 /// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// The path, owner and mode of a token file.
 #[derive(Debug)]
@@ -100,8 +100,13 @@ impl TokenRequest<'_> {
             Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
         );
         let mut is_written = false;
+        let mut denial = None;
         loop {
-            let fetched = self.fetch(context).await;
+            // A banned agent exits, so it may not repeat its denial.
+            let fetched = match denial {
+                Some(error) => Err(Ok(error)),
+                None => self.fetch(context).await,
+            };
             let pause = match fetched {
                 Ok(token) => match file.write(&token, context) {
                     Ok(until) => {
@@ -135,7 +140,8 @@ impl TokenRequest<'_> {
                     pauses.next_delay(draw_u64(&*context.host.entropy))
                 }
             };
-            tokio::time::sleep(pause).await;
+            let change = Box::pin(wait_for_withdrawal(context));
+            denial = tokio::time::timeout(pause, change).await.ok().flatten();
         }
     }
 
@@ -145,6 +151,21 @@ impl TokenRequest<'_> {
             Err(failure) => failure,
         }
     }
+}
+
+/// Waits until the JWT keys change or their stream ends. Returns the denial if the process has no identity left.
+async fn wait_for_withdrawal(context: &Context) -> Option<ClientError> {
+    if let Ok(mut client) = workload_api::client(&context.args, &context.host).await
+        && let Ok(mut bundles) = client.watch_jwt_bundles().await
+        && bundles.next().await.is_ok()
+    {
+        return bundles
+            .next()
+            .await
+            .err()
+            .filter(ClientError::is_no_identity);
+    }
+    std::future::pending().await
 }
 
 /// Converts a fetch error to a failure. Acting on behalf of a user requires a delegation from that user, so creating an

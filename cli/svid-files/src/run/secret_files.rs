@@ -26,6 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Maximum reconnection delay while no agent is listening. These retries put no load on the servers.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
+/// Maximum delay while the agent waits for a dependency or a server.
+const UNAVAILABLE_DELAY_MAX: Duration = Duration::from_secs(4);
 /// How long a file is kept while the agent is unavailable, equal to the default SVID TTL. An agent that was banned
 /// while it was down exits without notifying its workloads.
 const AGENT_ABSENCE_MAX: Duration = Duration::from_secs(3600);
@@ -127,6 +129,7 @@ impl SecretFile {
 #[derive(Default)]
 struct Outage {
     agent_absent_since: Option<Instant>,
+    is_unavailable: bool,
 }
 
 impl Outage {
@@ -135,6 +138,7 @@ impl Outage {
         // Errors returned by an agent always include an error code.
         let is_absent =
             failure.exit() == Exit::Unavailable && find_error_code(failure.reason()).is_none();
+        self.is_unavailable = failure.exit() == Exit::Unavailable;
         let since = self.agent_absent_since.unwrap_or_else(Instant::now);
         self.agent_absent_since = is_absent.then_some(since);
         failure.exit() == Exit::Denied || (is_absent && since.elapsed() >= AGENT_ABSENCE_MAX)
@@ -143,6 +147,7 @@ impl Outage {
     fn limit_delay(&self, delay: Duration) -> Duration {
         match self.agent_absent_since {
             Some(_) => delay.min(RECONNECT_DELAY_MAX),
+            None if self.is_unavailable => delay.min(UNAVAILABLE_DELAY_MAX),
             None => delay,
         }
     }
