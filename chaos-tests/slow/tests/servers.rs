@@ -34,7 +34,10 @@ fn nginx_takes_new_certificates_without_refusing_a_connection() {
     let mut command = Command::new(&nginx);
     command.arg("-c").arg(&config);
     let _nginx = spawn(&mut command, &directory.join("log"));
-    Client::new(&site, &port).sees_rotations();
+    let client = Client::new(&site, &port);
+    client.sees_rotations();
+    site.delete("web");
+    client.sees_a_placeholder();
 }
 
 #[test]
@@ -72,7 +75,10 @@ fn haproxy_takes_new_certificates_without_refusing_a_connection() {
         .arg("-p")
         .arg(&pid_file);
     let _haproxy = spawn(&mut command, &directory.join("log"));
-    Client::new(&site, &port).sees_rotations();
+    let client = Client::new(&site, &port);
+    client.sees_rotations();
+    site.delete("web");
+    client.sees_a_placeholder();
 }
 
 #[test]

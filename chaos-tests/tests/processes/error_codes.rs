@@ -16,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Codes that no test produces, and why.
-const NOT_PRODUCED: [(&str, &str); 13] = [
+const NOT_PRODUCED: [(&str, &str); 14] = [
+    ("MM-3438", "key generation would have to fail"),
     (
         "MM-3753",
         "the machine would have to have no file system in memory",

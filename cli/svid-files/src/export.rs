@@ -26,10 +26,11 @@ use nix::unistd::Uid;
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
+use crate::agent_sources::{AgentSources, x509_source};
 use crate::file_layout::{FileLayout, FileOptions};
 use crate::pkcs12::JAVA_DEFAULT_PASSWORD;
 use crate::reload::ReloadAction;
-use crate::svid_file_updater::{ExportTarget, SvidFileUpdater, x509_source};
+use crate::svid_file_updater::{ExportTarget, SvidFileUpdater};
 
 /// How long `--once` waits for an identity.
 const IDENTITY_TIMEOUT: Seconds = Seconds(60);
@@ -160,7 +161,6 @@ pub fn run(args: ExportArgs, context: &Context) -> LocalBoxFuture<'_, Result<(),
             ));
         }
         check_directories(&targets)?;
-        let source = x509_source(context)?;
         let reports: Vec<_> = targets
             .iter()
             .map(|target| {
@@ -170,6 +170,7 @@ pub fn run(args: ExportArgs, context: &Context) -> LocalBoxFuture<'_, Result<(),
         let keepers = targets.iter().zip(&reports);
         let keepers = keepers.map(|(target, report)| SvidFileUpdater::new(target, report, context));
         if args.once {
+            let source = x509_source(context)?;
             let limit = args.timeout;
             let late = || late(limit);
             let once =
@@ -181,13 +182,14 @@ pub fn run(args: ExportArgs, context: &Context) -> LocalBoxFuture<'_, Result<(),
             failed.for_each(|failure| print_note(&failure.to_string()));
             return first.map_or(Ok(()), Err);
         }
+        let sources = AgentSources::connect(context)?;
         let kept = keepers.map(|keeper| {
             let keeper = if others {
                 keeper.retry_first_write()
             } else {
                 keeper
             };
-            keeper.run(source.watch())
+            keeper.run(&sources)
         });
         try_join_all(kept).await.map(drop)
     })

@@ -6,6 +6,8 @@
 //!
 //! A reader that sees the same key before and after reading the certificate has a matching pair. File names are stable.
 //! Obsolete files, including keys, are removed, and no other files are touched.
+//!
+//! After each switch, inotify reports an event for the directory, for each name in it, and for each old file.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +18,7 @@ use mintmark_client::shell::quote_path;
 use mintmark_runtime::disk::{FileOwner, MODE_PARENT_DIRECTORY, READ_LEN_MAX};
 use nix::unistd::Uid;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct FileSetEntry {
     /// File name within the directory.
     pub name: String,
@@ -55,8 +57,56 @@ pub fn replace_file_set(
     if is_private && location.in_force(context)?.is_none() {
         take_over(location, files, context)?;
     }
-    // Clean up first, so that old sets do not accumulate if later steps fail. Keep the current and newer sets, which
-    // other processes may be reading or writing.
+    // Clean up first, so that old sets do not accumulate if later steps fail.
+    remove_old_sets(location, context)?;
+    let previous = location.in_force(context)?;
+    let folder = write(location, files, context)?;
+    put_in_force(location, &folder, context)?;
+    let mut paths = Vec::with_capacity(files.len());
+    for file in files {
+        let path = directory.join(&file.name);
+        // Replace even a correct symlink, for watchers that ignore events about other names.
+        context.replace_with_symlink(&path, &location.through(&file.name))?;
+        paths.push(path.display().to_string());
+    }
+    remove_names(location, files, context)?;
+    // Root must not copy files that another user may have planted.
+    if let Some(previous) = previous
+        && !(is_private && replace_with_copies(location, &previous, files, context).is_ok())
+    {
+        remove_old_sets(location, context)?;
+    }
+    Ok(paths)
+}
+
+/// Gives the files of the previous set new inodes. A watch on a file follows the symlinks, and reports nothing until
+/// the old inode is deleted. The contents remain for readers that resolved the old set just before the switch.
+fn replace_with_copies(
+    location: FileSetLocation<'_>,
+    folder: &str,
+    files: &[FileSetEntry],
+    context: &Context,
+) -> Result<(), Failure> {
+    for file in files {
+        let path = location.directory.join(folder).join(&file.name);
+        if let Ok(old) = context
+            .host
+            .disk
+            .read_untrusted_file(&path, READ_LEN_MAX, false)
+        {
+            // The new owner must not get the key of the previous one.
+            let owner = location.owner.filter(|owner| owner.uid == old.owner_uid);
+            context.write_with_owner(owner, &path, &old.content, file.mode)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the sets before the current one. Other processes may be writing newer ones.
+pub(crate) fn remove_old_sets(
+    location: FileSetLocation<'_>,
+    context: &Context,
+) -> Result<(), Failure> {
     let in_force = location.in_force(context)?;
     let in_force = in_force.and_then(|folder| location.number(&folder));
     for folder in location.folders(context) {
@@ -69,20 +119,16 @@ pub fn replace_file_set(
             ));
         }
     }
-    let folder = write(location, files, context)?;
-    put_in_force(location, &folder, context)?;
-    let mut paths = Vec::with_capacity(files.len());
-    for file in files {
-        let path = directory.join(&file.name);
-        let target = location.through(&file.name);
-        // Anything other than the symlink would go stale when the set changes.
-        if context.link_target(&path)?.as_ref() != Some(&target) {
-            context.replace_with_symlink(&path, &target)?;
-        }
-        paths.push(path.display().to_string());
-    }
-    remove_names(location, files, context)?;
-    Ok(paths)
+    Ok(())
+}
+
+/// Returns true if another process wrote the current set.
+pub(crate) fn is_maintained_by_other_process(
+    location: FileSetLocation<'_>,
+    context: &Context,
+) -> Result<bool, Failure> {
+    let in_force = location.in_force(context)?;
+    Ok(in_force.is_some_and(|folder| !folder.ends_with(&own_ending())))
 }
 
 /// Removes all files published in this directory, including private keys. Returns true if any files existed.
@@ -93,7 +139,7 @@ pub(crate) fn remove_file_set(
     let is_own = |folder: &String| folder.ends_with(&own_ending());
     let in_force = location.in_force(context)?;
     // Another process may maintain files here for a different identity.
-    let is_shared = in_force.as_ref().is_some_and(|folder| !is_own(folder));
+    let is_shared = is_maintained_by_other_process(location, context)?;
     let mut found = !is_shared && remove_names(location, &[], context)?;
     let mut failure = None;
     for folder in location.folders(context) {
@@ -391,6 +437,30 @@ mod tests {
             is_managed_name: |name| name.starts_with("svid."),
             removes_legacy_files,
         }
+    }
+
+    #[test]
+    fn a_renewal_is_visible_to_watchers_and_keeps_the_old_set_readable() {
+        use std::os::unix::fs::MetadataExt as _;
+        let (context, folder) = (context(), tempfile::tempdir().unwrap());
+        let (place, name) = (
+            place(folder.path(), false),
+            folder.path().join("svid.0.pem"),
+        );
+        replace_file_set(place, &files("first"), &context).unwrap();
+        let watched = std::fs::File::open(&name).unwrap();
+        let (link, resolved) = (
+            name.symlink_metadata().unwrap(),
+            name.canonicalize().unwrap(),
+        );
+        replace_file_set(place, &files("second"), &context).unwrap();
+        assert_eq!(
+            watched.metadata().unwrap().nlink(),
+            0,
+            "inotify reports this"
+        );
+        assert_ne!(name.symlink_metadata().unwrap().ino(), link.ino());
+        assert_eq!(std::fs::read_to_string(resolved).unwrap(), "first");
     }
 
     #[test]

@@ -9,13 +9,16 @@
     reason = "only this repository uses the crate: comments say what a name cannot"
 )]
 
+pub mod agent_sources;
 pub mod child;
 pub mod exchange;
 pub mod export;
 pub mod file_layout;
 pub mod file_set;
 mod pkcs12;
+mod published_files;
 pub mod reload;
 pub mod run;
 pub mod svid_file_updater;
 pub mod temporary;
+mod wanted_identities;

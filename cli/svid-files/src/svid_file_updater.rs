@@ -2,44 +2,46 @@
 //!
 //! After the first successful write, a full disk or a failed notification does not stop the updater. The failure is
 //! reported, and the previous files remain in use until a retry succeeds. When the agent withdraws an identity, its
-//! files and key are removed. Files that existed at startup are kept until they can be replaced, because issuance may
+//! files are withdrawn (`published_files`).
+//! Files that existed at startup are kept until they can be replaced, because issuance may
 //! just be delayed. Changes to the process's other identities do not trigger writes or notifications.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::RetryWarnings;
+use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
-use mintmark_client::workload_api::{endpoint, workload_api_failure};
+use mintmark_client::workload_api::workload_api_failure;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_runtime::backoff::Backoff;
+use mintmark_runtime::sleep::sleep_until_or_forever;
 use mintmark_workload_api::client::x509::X509Update;
-use mintmark_workload_api::source::x509::{X509Context, X509Source};
-use mintmark_workload_api::source::{Event, Settings, Watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use mintmark_workload_api::error::ClientError;
+use mintmark_workload_api::source::x509::X509Context;
+use mintmark_workload_api::source::{Event, Watch};
+use tokio::time::{Instant, timeout};
 
+use super::agent_sources::AgentSources;
 use super::file_layout::FileLayout;
-use super::file_set;
+use super::published_files::PublishedFiles;
 use super::reload::ReloadAction;
+use super::wanted_identities::{WantedIdentities, why_unusable};
 
 /// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+/// How long a change of the bundles waits for the same change on the SVID stream, to avoid a second reload.
+const BUNDLE_DELAY: Duration = Duration::from_millis(200);
+/// How long placeholders stay for a service that watches the files.
+const WATCH_GRACE: Duration = Duration::from_millis(500);
+/// How long placeholders stay after a notification, which most services handle asynchronously.
+const RELOAD_GRACE: Duration = Duration::from_secs(5);
 
 /// Operation name for errors from the agent.
 pub const FETCH_OPERATION_NAME: &str = "fetch X.509-SVIDs";
-
-/// Starts a source that keeps this process's identities up to date.
-pub fn x509_source(context: &Context) -> Result<X509Source, Failure> {
-    Ok(X509Source::spawn(Settings {
-        clock: context.host.clock.clone(),
-        entropy: context.host.entropy.clone(),
-        ..Settings::new(endpoint(&context.args, &context.host)?)
-    }))
-}
 
 /// A directory of SVID files and the service that reads them.
 #[derive(Debug, Clone)]
@@ -53,24 +55,18 @@ pub struct ExportTarget {
 /// A callback that is invoked with the agent's update and the file paths after each set is written.
 pub type OnFilesWritten<'a> = dyn Fn(&X509Update, &[String]) -> Result<(), Failure> + 'a;
 
-/// The desired state of the files.
-enum WantedFiles {
-    Nothing,
-    /// Files for these identities.
-    Identities(Arc<X509Context>),
-    /// No files, because the agent withdrew the identities.
-    Removed,
-}
-
 /// The update state of one target.
 pub struct SvidFileUpdater<'a> {
     target: &'a ExportTarget,
     on_files_written: &'a OnFilesWritten<'a>,
     context: &'a Context,
-    wanted_files: WantedFiles,
-    /// Digest of the data from which the current files were generated, or `None` if there are no files.
-    in_force: Option<[u8; 32]>,
+    wanted: WantedIdentities,
+    files: PublishedFiles<'a>,
+    /// Whether the files have changed since the last notification started, or that notification failed.
     untold: bool,
+    running_reload: Option<LocalBoxFuture<'a, Result<(), Failure>>>,
+    retry_at: Option<Instant>,
+    remove_placeholders_at: Option<Instant>,
     written: bool,
     complaints: RetryWarnings,
     retry_first_write: bool,
@@ -87,8 +83,11 @@ impl<'a> SvidFileUpdater<'a> {
             target,
             on_files_written,
             context,
-            wanted_files: WantedFiles::Nothing,
-            in_force: None,
+            wanted: WantedIdentities::default(),
+            files: PublishedFiles::new(&target.layout, &target.directory, context),
+            running_reload: None,
+            retry_at: None,
+            remove_placeholders_at: None,
             untold: false,
             written: false,
             complaints: RetryWarnings::default(),
@@ -110,21 +109,38 @@ impl<'a> SvidFileUpdater<'a> {
     ///
     /// The agent's error is returned to the caller. Also fails if the first write fails, unless `retry_first_write` is
     /// set.
-    pub async fn run(mut self, mut events: Watch<X509Context>) -> Result<(), Failure> {
-        let mut again: Option<Instant> = None;
+    pub async fn run(mut self, sources: &AgentSources) -> Result<(), Failure> {
+        let (mut svids, mut bundles) = (sources.svids.watch(), sources.bundles.watch());
+        let mut apply_bundles_at = None;
         loop {
-            // Updates from the agent do not postpone the next retry.
-            let next = match again {
-                None => Some(events.next().await),
-                Some(time) => timeout_at(time, events.next()).await.ok(),
-            };
-            let has_work = match next {
-                None => true,
-                Some(None) => return Ok(()),
-                Some(Some(event)) => self.hear(event)?,
-            };
-            if has_work {
-                again = self.work().await?.map(|pause| Instant::now() + pause);
+            tokio::select! {
+                biased;
+                event = svids.next() => {
+                    let Some(event) = event else { return Ok(()) };
+                    if !self.hear(event)? {
+                        continue;
+                    }
+                    apply_bundles_at = None;
+                }
+                Some(event) = bundles.next() => match event {
+                    Event::Value(_) => {
+                        apply_bundles_at.get_or_insert(Instant::now() + BUNDLE_DELAY);
+                        continue;
+                    }
+                    // A banned agent may exit before the SVID stream has reconnected.
+                    Event::Withdrawn(error) if sources.svids.problem().is_some() => self.withdraw(&error),
+                    _ => continue,
+                },
+                () = sleep_until_or_forever(apply_bundles_at) => apply_bundles_at = self.apply_bundles(sources),
+                result = finish(&mut self.running_reload) => self.record_reload(result),
+                () = sleep_until_or_forever(self.retry_at) => self.retry_at = None,
+                () = sleep_until_or_forever(self.wanted.wait_until) => self.wanted.stop_waiting(),
+                () = sleep_until_or_forever(self.remove_placeholders_at) => self.remove_placeholders(),
+            }
+            match self.write() {
+                Err(failure) if !self.written && !self.retry_first_write => return Err(failure),
+                Err(failure) => self.retry_later(&failure),
+                Ok(()) => self.start_reload(),
             }
         }
     }
@@ -153,28 +169,23 @@ impl<'a> SvidFileUpdater<'a> {
         timeout(time_limit, first)
             .await
             .unwrap_or_else(|_| Err(timeout_error()))?;
-        self.run_reload_action().await
+        self.start_reload();
+        match self.running_reload.take() {
+            Some(reload) => reload.await,
+            None => Ok(()),
+        }
     }
 
     /// Records an event, and returns true if there may be work to do.
     fn hear(&mut self, event: Event<X509Context>) -> Result<bool, Failure> {
         match event {
-            Event::Value(identities) => self.wanted_files = WantedFiles::Identities(identities),
-            Event::Withdrawn(error) => {
-                self.complaints.warn_once(
-                    &workload_api_failure(FETCH_OPERATION_NAME, &error),
-                    "retrying",
-                );
-                self.wanted_files = WantedFiles::Removed;
-            }
+            Event::Value(received) => self.wanted.set_svids(&received, self.context.now()),
+            Event::Withdrawn(error) => self.withdraw(&error),
             Event::Trouble(error) if !error.is_retryable() => {
                 return Err(workload_api_failure(FETCH_OPERATION_NAME, &error));
             }
             Event::Trouble(error) => {
-                self.complaints.warn_once(
-                    &workload_api_failure(FETCH_OPERATION_NAME, &error),
-                    "retrying",
-                );
+                self.warn(&error);
                 return Ok(false);
             }
             _ => return Ok(false),
@@ -182,17 +193,114 @@ impl<'a> SvidFileUpdater<'a> {
         Ok(true)
     }
 
-    /// Performs the pending work, and returns the retry delay if it failed.
-    async fn work(&mut self) -> Result<Option<Duration>, Failure> {
-        let done = match self.write() {
-            Err(failure) if !self.written && !self.retry_first_write => return Err(failure),
-            Ok(()) => self.run_reload_action().await,
-            failed => failed,
-        };
-        let Err(failure) = done else {
-            self.pauses.reset();
-            return Ok(None);
-        };
+    fn warn(&mut self, error: &ClientError) {
+        let failure = workload_api_failure(FETCH_OPERATION_NAME, error);
+        self.complaints.warn_once(&failure, "retrying");
+    }
+
+    fn withdraw(&mut self, error: &ClientError) {
+        self.warn(error);
+        self.wanted = WantedIdentities::default();
+    }
+
+    /// Applies the latest bundles. Returns when to try again if that is not possible yet.
+    fn apply_bundles(&mut self, sources: &AgentSources) -> Option<Instant> {
+        let bundles = sources.bundles.bundles().ok()?;
+        // If only the bundle stream saw a withdrawal, the SVID stream does not report the return of the same SVIDs.
+        if self.wanted.update.is_none() {
+            let received = sources.svids.context().ok()?;
+            if sources.svids.problem().is_some() {
+                return Some(Instant::now() + RETRY_DELAY);
+            }
+            self.wanted.set_svids(&received, self.context.now());
+        }
+        self.wanted.set_bundles(&bundles);
+        None
+    }
+
+    fn write(&mut self) -> Result<(), Failure> {
+        let (layout, now) = (&self.target.layout, self.context.now());
+        let mut wanted = self.wanted.update.as_ref();
+        match wanted.map(|update| layout.selected_identities(update)) {
+            Some(Err(missing)) => {
+                self.complaints.warn_once(&missing, "waiting for it");
+                wanted = None;
+            }
+            Some(Ok(selected)) => match selected.iter().find_map(|one| why_unusable(one, now)) {
+                Some(failure) => self
+                    .complaints
+                    .warn_once(&failure, "keeping the files until it is replaced"),
+                None => self.complaints.reset(),
+            },
+            None => {}
+        }
+        // A running command may be between the key and the certificate, so only a withdrawal does not wait for it.
+        let must_wait = self.running_reload.is_some() && !self.files.grant_more_than(wanted);
+        if must_wait || !self.files.differ_from(wanted) {
+            return Ok(());
+        }
+        let paths = self.files.replace(wanted)?;
+        self.written = true;
+        self.pauses.reset();
+        self.untold = true;
+        self.retry_at = None;
+        self.remove_placeholders_at = None;
+        if let Some(update) = wanted {
+            // Ignore output errors, such as a closed pipe, because keeping the files up to date is more important.
+            let _ = (self.on_files_written)(update, &paths);
+        }
+        Ok(())
+    }
+
+    fn start_reload(&mut self) {
+        let is_blocked = self.running_reload.is_some() || self.retry_at.is_some();
+        // Do not tell the service to load files that have been removed.
+        if !self.untold || is_blocked || self.files.is_empty() {
+            return;
+        }
+        self.untold = false;
+        let (target, context) = (self.target, self.context);
+        match &target.reload_action {
+            Some(action) => {
+                self.running_reload = Some(Box::pin(action.run(&target.directory, context)))
+            }
+            None => self.record_reload(Ok(())),
+        }
+    }
+
+    fn record_reload(&mut self, result: Result<(), Failure>) {
+        self.running_reload = None;
+        // The files changed in the meantime, so the next notification starts immediately.
+        if self.untold {
+            return;
+        }
+        if self.files.has_placeholders() {
+            let grace = match self.target.reload_action {
+                Some(_) => RELOAD_GRACE,
+                None => WATCH_GRACE,
+            };
+            self.remove_placeholders_at
+                .get_or_insert(Instant::now() + grace);
+        }
+        match result {
+            Ok(()) => self.pauses.reset(),
+            Err(failure) => {
+                self.untold = true;
+                self.retry_later(&failure);
+            }
+        }
+    }
+
+    fn remove_placeholders(&mut self) {
+        self.remove_placeholders_at = None;
+        let keep_bundles = self.target.reload_action.is_some();
+        if let Err(failure) = self.files.remove_placeholders(keep_bundles) {
+            self.retry_later(&failure);
+            self.remove_placeholders_at = self.retry_at;
+        }
+    }
+
+    fn retry_later(&mut self, failure: &Failure) {
         let pause = self
             .pauses
             .next_delay(draw_u64(&*self.context.host.entropy));
@@ -200,57 +308,17 @@ impl<'a> SvidFileUpdater<'a> {
             "{failure}\nretrying in {} s",
             pause.as_secs().max(1)
         ));
-        Ok(Some(pause))
-    }
-
-    fn write(&mut self) -> Result<(), Failure> {
-        let (target, context) = (self.target, self.context);
-        let place = target.layout.location_in(&target.directory);
-        if let WantedFiles::Identities(identities) = &self.wanted_files {
-            let update = identities.to_update();
-            match target.layout.digest(&update) {
-                Err(missing) => {
-                    self.complaints.warn_once(&missing, "waiting for it");
-                    self.withdraw()?;
-                }
-                Ok(digest) if self.in_force == Some(digest) => self.complaints.reset(),
-                Ok(digest) => {
-                    let files = target.layout.files(&update, context)?;
-                    let paths = file_set::replace_file_set(place, &files, context)?;
-                    self.in_force = Some(digest);
-                    self.written = true;
-                    self.untold = true;
-                    self.complaints.reset();
-                    // Ignore output errors, such as a closed pipe, because keeping the files up to date is more
-                    // important.
-                    let _ = (self.on_files_written)(&update, &paths);
-                }
-            }
-        } else if matches!(self.wanted_files, WantedFiles::Removed) {
-            self.withdraw()?;
-        }
-        self.wanted_files = WantedFiles::Nothing;
-        Ok(())
-    }
-
-    fn withdraw(&mut self) -> Result<(), Failure> {
-        // Do not tell the service to load files that have been removed.
-        self.untold = false;
-        self.in_force = None;
-        let place = self.target.layout.location_in(&self.target.directory);
-        if self.written {
-            file_set::remove_file_set(place, self.context)?;
-        }
-        Ok(())
-    }
-
-    async fn run_reload_action(&mut self) -> Result<(), Failure> {
-        if let Some(reload_action) = self.target.reload_action.as_ref().filter(|_| self.untold) {
-            reload_action
-                .run(&self.target.directory, self.context)
-                .await?;
-        }
-        self.untold = false;
-        Ok(())
+        self.retry_at = Some(Instant::now() + pause);
     }
 }
+
+/// Waits for a future, or forever if there is none.
+async fn finish<T>(running: &mut Option<LocalBoxFuture<'_, T>>) -> T {
+    match running {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests;

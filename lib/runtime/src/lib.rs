@@ -23,6 +23,7 @@ pub mod http;
 pub mod job_failures;
 pub mod metrics;
 pub mod network;
+pub mod placeholder;
 pub mod platform;
 pub mod rate;
 pub mod readiness;

@@ -5,13 +5,10 @@
 
 use mintmark_identity::entropy::{Entropy, draw_bytes};
 use mintmark_proto::envoy::extensions::transport_sockets::tls::v3::Secret;
-use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
+use mintmark_runtime::placeholder::{PLACEHOLDER_NAME, placeholder_certificate};
 use tonic::Status;
 
 use super::secrets::{ResourceKind, generic_secret, tls_certificate, validation_context};
-
-/// The common name and trust domain of placeholders, which operators see in Envoy's admin interface.
-const NAME: &str = "withdrawn.invalid";
 
 pub(super) fn placeholder(
     name: &str,
@@ -27,23 +24,14 @@ pub(super) fn placeholder(
             generic_secret(name, value.as_bytes())
         }
         ResourceKind::Certificate => {
-            let (certificate, key) = expired_certificate().map_err(failed)?;
-            tls_certificate(name, certificate, key.serialize_pem())
+            let (certificate, key) = placeholder_certificate().map_err(failed)?;
+            tls_certificate(name, certificate.pem(), key.serialize_pem())
         }
         // An empty context would disable verification. The key of this trust anchor is discarded.
         ResourceKind::ValidationContext => {
-            let (certificate, _) = expired_certificate().map_err(failed)?;
-            let anchors = vec![(NAME.to_owned(), certificate)];
+            let (certificate, _) = placeholder_certificate().map_err(failed)?;
+            let anchors = vec![(PLACEHOLDER_NAME.to_owned(), certificate.pem())];
             validation_context(name, anchors, uses_spiffe_validator)
         }
     })
-}
-
-/// Generates a self-signed certificate without a SPIFFE ID, in PEM.
-fn expired_certificate() -> Result<(String, KeyPair), rcgen::Error> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, NAME);
-    params.not_after = params.not_before;
-    Ok((params.self_signed(&key)?.pem(), key))
 }

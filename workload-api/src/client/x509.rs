@@ -13,7 +13,7 @@ use super::{
 use crate::error::ClientError;
 
 /// An identity received from the agent. Its certificate has not been verified yet.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct X509Identity {
     /// The SPIFFE ID reported by the agent. Compare it with the certificate before using the SVID.
     pub spiffe_id: SpiffeId,
@@ -28,7 +28,7 @@ pub struct X509Identity {
 }
 
 /// The complete X.509 state of this process. Each update replaces the previous one.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct X509Update {
     /// The identities. There is at least one, and the first is the default.
     pub identities: Vec<X509Identity>,

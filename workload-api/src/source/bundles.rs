@@ -182,6 +182,12 @@ impl BundleSource {
         Ok(Self(Arc::new(SourceTask::start(Bundles, settings).await?)))
     }
 
+    /// Subscribes to the agent without waiting for the first bundles.
+    #[must_use]
+    pub fn spawn(settings: Settings) -> Self {
+        Self(Arc::new(SourceTask::spawn(Bundles, settings)))
+    }
+
     /// Returns the current bundles.
     ///
     /// # Errors

@@ -83,6 +83,20 @@ impl Client {
         });
     }
 
+    /// Waits until the server no longer presents its SVID.
+    pub fn sees_a_placeholder(&self) {
+        let address = format!("127.0.0.1:{}", self.port);
+        wait::wait_until("the server loads the placeholder", PATIENCE, || {
+            let shown = Command::new("openssl")
+                .args(["s_client", "-connect", &address])
+                .output()
+                .unwrap();
+            String::from_utf8_lossy(&shown.stdout)
+                .contains("withdrawn.invalid")
+                .then_some(())
+        });
+    }
+
     /// Logs in to PostgreSQL until it has shown several certificates.
     pub fn logs_in_while_certificates_rotate(&self) {
         let file = |name: &str| self.tls.join(name).display().to_string();

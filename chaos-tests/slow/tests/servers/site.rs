@@ -44,6 +44,11 @@ impl Site {
         format!("spiffe://{}/{name}", self.dev.endpoints().trust_domain)
     }
 
+    /// Deletes the entry of an identity.
+    pub fn delete(&self, name: &str) {
+        self.dev.json(&["entry", "delete", &self.id(name)]);
+    }
+
     /// A path in the directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)

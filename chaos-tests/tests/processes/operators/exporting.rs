@@ -239,7 +239,7 @@ fn many_programs_are_served_and_what_is_taken_back_is_removed() {
         (left.count() == 0).then_some(())
     });
     assert!(path("other/svid.key").exists());
-    // A new certificate for one workload does not make another reload.
+    // A new certificate for one workload does not make another reload. The second reload is the withdrawal.
     let told = read(path("told").as_path()).unwrap();
-    assert_eq!(told.matches("web").count(), 1, "{told}");
+    assert_eq!(told.matches("web").count(), 2, "{told}");
 }

@@ -15,12 +15,11 @@ use mintmark_client::workload_api::{IdentityChoice, workload_api_failure};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::verify::{Usage, VerifiedX509Svid, verify_own_x509_svid};
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
+use mintmark_svid_files::agent_sources::{AgentSources, x509_source};
 use mintmark_svid_files::file_layout::{FileLayout, FileOptions};
 use mintmark_svid_files::file_set;
 use mintmark_svid_files::reload::ReloadAction;
-use mintmark_svid_files::svid_file_updater::{
-    ExportTarget, FETCH_OPERATION_NAME, SvidFileUpdater, x509_source,
-};
+use mintmark_svid_files::svid_file_updater::{ExportTarget, FETCH_OPERATION_NAME, SvidFileUpdater};
 use mintmark_workload_api::client::x509::{X509Identity, X509Update};
 use mintmark_workload_api::error::ClientError;
 use mintmark_workload_api::source::Event;
@@ -89,9 +88,9 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
                     let svids = verify_selected(update, &target.layout, paths, context)?;
                     stream(svids, &mut printed.borrow_mut(), context)
                 };
-                let events = x509_source(context)?;
+                let sources = AgentSources::connect(context)?;
                 let keeper = SvidFileUpdater::new(&target, &report, context);
-                keeper.run(events.watch()).await
+                keeper.run(&sources).await
             }
         };
     }

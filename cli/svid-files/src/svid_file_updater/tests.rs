@@ -1,0 +1,165 @@
+//! The updater with a fake agent and real files.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "tests")]
+
+use mintmark_cli_common::output::{Output, OutputFormat};
+use mintmark_client::connect::ConnectArgs;
+use mintmark_client::workload_api::IdentityChoice;
+use mintmark_identity::pem::encode_certificates;
+use mintmark_runtime::host::Host;
+use mintmark_workload_api::source::Settings;
+use mintmark_workload_api::testing::{FakeAgent, FakeTrustDomain};
+
+use super::*;
+use crate::file_layout::FileOptions;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+struct Export {
+    domain: FakeTrustDomain,
+    agent: FakeAgent,
+    folder: tempfile::TempDir,
+}
+
+impl Export {
+    fn new() -> Self {
+        let domain = FakeTrustDomain::new("example.org");
+        Self {
+            agent: domain.agent(&["/web", "/other"]),
+            domain,
+            folder: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    /// Exports the default identity while `test` runs. `on_renew` runs in the export directory.
+    async fn during(&self, on_renew: Option<&str>, test: impl Future<Output = ()>) {
+        let context = Context::new(
+            Host::os(),
+            Output::new(OutputFormat::Table),
+            ConnectArgs::default(),
+        );
+        let target = ExportTarget {
+            directory: self.folder.path().to_owned(),
+            layout: FileLayout::SingleIdentity {
+                choice: IdentityChoice::First,
+                file_options: FileOptions::default(),
+            },
+            reload_action: on_renew
+                .map(|line| ReloadAction::Command(format!("cd $MINTMARK_EXPORT_DIR && {line}"))),
+        };
+        let sources = AgentSources::spawn(Settings::resolve(Some(&self.agent.address())).unwrap());
+        let report = |_: &X509Update, _: &[String]| Ok(());
+        tokio::select! {
+            ended = SvidFileUpdater::new(&target, &report, &context).run(&sources) => panic!("{ended:?}"),
+            done = timeout(Duration::from_secs(30), test) => done.unwrap(),
+        }
+    }
+
+    /// Returns an empty string for a missing file.
+    fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.folder.path().join(name)).unwrap_or_default()
+    }
+
+    async fn changed(&self, name: &str, before: &str) -> String {
+        while self.read(name) == before {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        self.read(name)
+    }
+}
+
+#[tokio::test]
+async fn a_revoked_authority_leaves_the_bundle_and_the_svid_stays_until_it_is_replaced() {
+    for has_other_svid in [true, false] {
+        let (export, new) = (Export::new(), FakeTrustDomain::new("example.org"));
+        let test = async {
+            let svid = export.changed("svid.pem", "").await;
+            let (bundle, api) = (export.read("bundle.pem"), export.agent.api());
+            let [web, other] =
+                ["web", "other"].map(|name| new.x509_svid(&format!("/{name}"), name, HOUR));
+            api.say_x509_bundles(&[&new]);
+            if has_other_svid {
+                api.say_x509(vec![other.clone()], &[]);
+            }
+            assert_eq!(
+                export.changed("bundle.pem", &bundle).await,
+                encode_certificates([new.anchor()])
+            );
+            assert_eq!(export.read("svid.pem"), svid);
+            api.say_x509(vec![web.clone(), other], &[]);
+            assert_eq!(
+                export.changed("svid.pem", &svid).await,
+                encode_certificates([web.x509_svid])
+            );
+        };
+        export.during(None, test).await;
+    }
+}
+
+#[tokio::test]
+async fn an_omitted_svid_keeps_its_place_only_if_it_has_expired() {
+    let domain = FakeTrustDomain::new("example.org");
+    let both = domain
+        .agent(&["/web", "/other"])
+        .source()
+        .await
+        .context()
+        .unwrap();
+    let one = domain.agent(&["/other"]).source().await.context().unwrap();
+    let first =
+        |wanted: &WantedIdentities| wanted.update.as_ref().unwrap().identities[0].hint.clone();
+    let now = Host::os().clock.now();
+    let cause = why_unusable(
+        &both.to_update().identities[0],
+        now.saturating_add(2 * HOUR),
+    );
+    let cause = cause.unwrap().to_string();
+    assert!(cause.contains("MM-3437") && cause.contains("it expired"));
+    for (at, expected) in [(now, "other"), (now.saturating_add(2 * HOUR), "web")] {
+        let mut wanted = WantedIdentities::default();
+        wanted.set_svids(&both, now);
+        wanted.set_svids(&one, at);
+        assert_eq!(first(&wanted), expected);
+        wanted.stop_waiting();
+        assert_eq!(first(&wanted), "other");
+    }
+}
+
+#[tokio::test]
+async fn a_withdrawal_does_not_wait_for_a_running_reload_and_causes_another() {
+    let export = Export::new();
+    let test = async {
+        let key = export.changed("loaded", "").await;
+        export.agent.withdraw();
+        let placeholder = export.changed("svid.key", &key).await;
+        assert!(placeholder.contains("PRIVATE KEY"));
+        let first_set = format!(".current.1-{}/svid.key", std::process::id());
+        assert_eq!(export.read(&first_set), "");
+        std::fs::write(export.folder.path().join("go"), "").unwrap();
+        assert_eq!(export.changed("loaded", &key).await, placeholder);
+    };
+    let reload = "cp svid.key new && mv new loaded && until [ -e go ]; do sleep 0.05; done";
+    export.during(Some(reload), test).await;
+}
+
+#[tokio::test]
+async fn a_deleted_federation_is_overwritten_before_its_file_is_removed() {
+    const NAME: &str = "federated_bundle.partner.test.pem";
+    let (export, partner) = (Export::new(), FakeTrustDomain::new("partner.test"));
+    let (api, web) = (
+        export.agent.api(),
+        export.domain.x509_svid("/web", "", HOUR),
+    );
+    api.say_x509_bundles(&[&export.domain, &partner]);
+    api.say_x509(vec![web.clone()], &[&partner]);
+    let test = async {
+        let trusted = export.changed(NAME, "").await;
+        let svid = export.read("svid.pem");
+        api.say_x509_bundles(&[&export.domain]);
+        api.say_x509(vec![web], &[]);
+        let placeholder = export.changed(NAME, &trusted).await;
+        assert!(placeholder.contains("CERTIFICATE"));
+        assert_eq!(export.changed(NAME, &placeholder).await, "");
+        assert_eq!(export.read("svid.pem"), svid);
+    };
+    export.during(None, test).await;
+}
