@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::clocks::{ClockState, MemberClocks};
 use super::formats::MemberFormatVersions;
 use super::leaf_retention::LeafRetentionTracker;
+use super::log_conflict::LogConflict;
 use super::member_addresses::RemoteMember;
 use super::member_health::MemberHealth;
 use super::peers::{CALL_TIMEOUT, PeerClients};
@@ -126,6 +127,7 @@ impl MemberPoller {
                         .iter()
                         .map(StateDigest::to_pb)
                         .collect(),
+                    committed_under: self.peers.sessions().committed_under(),
                 },
                 |mut client, request| async move {
                     let sent = self.clocks.now();
@@ -150,7 +152,15 @@ impl MemberPoller {
                     .iter()
                     .filter_map(StateDigest::from_pb)
                     .collect();
-                self.digests.record_member_digests(member.node, &marks);
+                if let Some(leader) = answer.conflicting_leader {
+                    let member = member.node;
+                    self.peers
+                        .log_conflicts()
+                        .record_report(LogConflict { member, leader });
+                }
+                if shares_history(&self.peers, answer.committed_under.as_ref()) {
+                    self.digests.record_member_digests(member.node, &marks);
+                }
                 self.formats
                     .record_format_version(member.node, answer.format);
                 self.leaf_retention
@@ -183,7 +193,9 @@ impl PeerService {
             .iter()
             .take(super::state_digests::DIGESTS_PER_MESSAGE_MAX);
         let theirs: Vec<_> = theirs.filter_map(StateDigest::from_pb).collect();
-        self.digests.record_member_digests(node, &theirs);
+        if shares_history(&self.peers, request.committed_under.as_ref()) {
+            self.digests.record_member_digests(node, &theirs);
+        }
         self.member_health.record_poll_by(node);
         let mut told = self.digests.latest_own_digests();
         told.extend(self.digests.own_digests_for(&theirs));
@@ -195,8 +207,26 @@ impl PeerService {
             sinks: self.sinks.to_pb(),
             needs_leaves_from: Some(self.leaf_retention.own_first_needed_leaf(&self.leaves)),
             health: Some(self.member_health.own_health()),
+            committed_under: self.sessions.committed_under(),
+            conflicting_leader: self
+                .peers
+                .log_conflicts()
+                .own()
+                .map(|conflict| conflict.leader),
         }
     }
+}
+
+/// Returns true if a member's digests describe the same log as ours, because the same leader created the last committed
+/// entry of both. Otherwise, a majority with a reverted disk could stop the only member that has the lost entries. A
+/// member that merely lags is compared once it reaches the current term.
+fn shares_history(peers: &PeerClients, theirs: Option<&pb::Leadership>) -> bool {
+    let both = peers.sessions().committed_under().zip(theirs);
+    peers.log_conflicts().current().is_none()
+        && both.is_none_or(|(own, theirs)| {
+            own.leader == theirs.leader
+                && (own.boot == theirs.boot || own.boot.is_empty() || theirs.boot.is_empty())
+        })
 }
 
 /// Logs changes in this server's clock state.

@@ -41,8 +41,10 @@ use super::clocks::{ClockState, MemberClocks};
 use super::config::RaftConfig;
 use super::failure_detector::FailureDetector;
 use super::formats::MemberFormatVersions;
+use super::leader_check::LeaderCheck;
 use super::leaf_retention::LeafRetentionTracker;
 use super::links::LinkStatistics;
+use super::log_conflict::LogConflict;
 use super::log_store::LogStore;
 use super::lost_leaves::LeafHashes;
 use super::member_addresses::RemoteMember;
@@ -220,6 +222,10 @@ impl<S: ReplicatedState> Consensus<S> {
     pub(super) async fn try_read_index(&self) -> Option<u64> {
         let inner = &self.0;
         let (leader, _term) = inner.status.wait_for_leader().await;
+        // The leader's state may lack acknowledged writes.
+        if self.log_conflict().is_some() {
+            return None;
+        }
         if leader.node == inner.config.node_id {
             // Do not contact the followers, as that would prevent them from electing a new leader.
             if inner.clocks.check().skew().is_some() {
@@ -231,10 +237,10 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 
     /// An upper bound on how far this server's state is behind the cluster's. `None` if no quorum is known to have
-    /// confirmed the leader, or if the state has diverged.
+    /// confirmed the leader, or if the state or the log has diverged.
     #[must_use]
     pub fn state_age(&self) -> Option<Duration> {
-        if self.0.digests.watch_divergence().borrow().is_some() {
+        if self.0.digests.watch_divergence().borrow().is_some() || self.log_conflict().is_some() {
             return None;
         }
         let applied = self.0.machine.watch_progress().borrow().applied;
@@ -313,6 +319,12 @@ impl<S: ReplicatedState> Consensus<S> {
     #[must_use]
     pub fn is_disk_stalled(&self) -> bool {
         self.0.detector.is_disk_stalled()
+    }
+
+    /// Returns the conflict between committed logs that suspends proposals and linearizable reads, if there is one.
+    #[must_use]
+    pub fn log_conflict(&self) -> Option<LogConflict> {
+        self.0.peers.log_conflicts().current()
     }
 
     /// Returns the number of members whose state differs from the local state at the same log index.
@@ -535,6 +547,14 @@ impl<S: ReplicatedState> Consensus<S> {
         let service = PeerService {
             raft: inner.raft.clone(),
             log: inner.log.clone(),
+            leader_check: LeaderCheck {
+                log: inner.log.clone(),
+                leaves: inner.machine.leaves().clone(),
+                peers: inner.peers.clone(),
+                status: inner.status.clone(),
+                progress: inner.machine.watch_progress(),
+            },
+            peers: inner.peers.clone(),
             detector: inner.detector.clone(),
             progress: inner.machine.watch_progress(),
             reads: inner.reads.clone(),

@@ -93,6 +93,7 @@ impl ElectionTimer {
     fn may_campaign(&self) -> bool {
         matches!(self.status.get().role, RaftRole::Follower | RaftRole::Candidate)
             && self.clocks.check().is_good()
+            && self.peers.log_conflicts().own().is_none()
             // Do not campaign during a log write. Heartbeats may be queued behind it, and a stalled disk could not
             // persist the new term.
             && self.log.syncs().running_for().is_none()

@@ -154,6 +154,26 @@ impl LogStore {
         self.shared.view().committed()
     }
 
+    /// Returns true if the leader with this vote, whose log contains `held`, lacks an entry that is committed here.
+    /// `applied` is the last applied entry, which can be ahead of the stored commit marker.
+    #[must_use]
+    pub fn contradicts_committed(
+        &self,
+        vote: Vote,
+        held: &[LogId],
+        applied: Option<LogId>,
+    ) -> bool {
+        let view = self.shared.view();
+        // A deposed leader may lack what its successors committed. openraft rejects its messages.
+        let is_deposed = view
+            .vote()
+            .is_some_and(|own| vote.leader_id < own.leader_id);
+        !is_deposed
+            && held
+                .iter()
+                .any(|id| view.contradicts_committed(*id, applied))
+    }
+
     /// Returns true if the log holds an entry with exactly this ID.
     #[must_use]
     pub fn contains(&self, log_id: LogId) -> bool {

@@ -25,6 +25,7 @@ use super::log_store::LogStore;
 use super::member_addresses::RemoteMember;
 use super::peers::{CALL_TIMEOUT, CallError, Lane, PeerClients};
 use super::quorum::QuorumTracker;
+use super::session::PeerRefusal;
 use super::type_config::{NodeId, RpcError, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 const SNAPSHOT_CHUNK_LEN: usize = 64 * 1024;
@@ -158,6 +159,8 @@ impl PeerLink {
         } else {
             (Lane::Log, ENTRIES_TIMEOUT)
         };
+        let node = self.to.node;
+        let acknowledged = sessions.acknowledged_under(node, &request.vote);
         let sent = self.quorum.now();
         let call = self.peers.call_on(
             lane,
@@ -169,6 +172,12 @@ impl PeerLink {
         let answer = self.until_stopped(call).await?;
         sessions.record_peer_clock(self.to.node, answer.clock_ms);
         let answer = self.understood(convert::append_response_from_pb(answer))?;
+        // A VM that was reverted with its memory sends no new Hello, and openraft asserts that logs never shrink.
+        if matches!(answer, AppendEntriesResponse::Conflict) && request.prev_log_id <= acknowledged
+        {
+            let source = PeerRefusal::RolledBack { node };
+            return Err(CallError::Refused { node, source });
+        }
         self.note(request, sent, &answer).await?;
         Ok(answer)
     }

@@ -21,6 +21,7 @@ use super::auth::PeerAuth;
 use super::config::SNAPSHOT_TIMEOUT_MAX;
 use super::convert::ConvertError;
 use super::links::{RoundTrips, latency_allowance};
+use super::log_conflict::LogConflicts;
 use super::log_store::SyncTimer;
 use super::member_addresses::{MemberAddresses, RemoteMember};
 use super::session::{HelloError, InstanceId, PeerRefusal, PeerSessions, asks_for_hello};
@@ -115,6 +116,7 @@ struct Inner {
     sessions: PeerSessions,
     addresses: MemberAddresses,
     round_trips: RoundTrips,
+    log_conflicts: LogConflicts,
     syncs: SyncTimer,
     snapshot_transfers: Mutex<BTreeMap<NodeId, Weak<()>>>,
     channels: Mutex<BTreeMap<(NodeId, Lane), PeerConnection>>,
@@ -145,6 +147,7 @@ impl PeerClients {
             sessions,
             addresses,
             round_trips: RoundTrips::default(),
+            log_conflicts: LogConflicts::default(),
             syncs,
             snapshot_transfers: Mutex::default(),
             channels: Mutex::new(BTreeMap::new()),
@@ -159,6 +162,11 @@ impl PeerClients {
     #[must_use]
     pub fn addresses(&self) -> &MemberAddresses {
         &self.0.addresses
+    }
+
+    #[must_use]
+    pub fn log_conflicts(&self) -> &LogConflicts {
+        &self.0.log_conflicts
     }
 
     /// Measured round-trip times to the members.

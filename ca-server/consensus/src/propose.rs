@@ -231,6 +231,9 @@ impl Proposer {
         if self.diverged.borrow().is_some() {
             return ProposeOutcome::Stopped;
         }
+        if self.peers.log_conflicts().current().is_some() {
+            return ProposeOutcome::NotAccepted { leader: None };
+        }
         let (verdict, decided) = oneshot::channel();
         match self.queue.try_send(PendingCommand { command, verdict }) {
             Ok(()) => decided.await.unwrap_or(ProposeOutcome::Unknown),
@@ -245,6 +248,10 @@ impl Proposer {
         command: &pb::Command,
         deadline: Instant,
     ) -> ProposeOutcome {
+        // The leader may not know of the conflict yet.
+        if self.peers.log_conflicts().current().is_some() {
+            return ProposeOutcome::NotAccepted { leader: None };
+        }
         let time = deadline.saturating_duration_since(Instant::now());
         let request = || pb::ProposeRequest {
             command: command.encode_to_vec(),

@@ -29,15 +29,17 @@ use super::backfill::{CHUNK_BYTES_MAX, FETCH_LEAVES_MAX};
 use super::clocks::MemberClocks;
 use super::convert::{self, ConvertError};
 use super::failure_detector::FailureDetector;
+use super::leader_check::LeaderCheck;
 use super::leaf_retention::LeafRetentionTracker;
 use super::log_store::LogStore;
 use super::member_addresses::MemberAddresses;
 use super::member_health::MemberHealth;
 use super::membership::{MembershipChange, MembershipChanges, MembershipError, outcome_to_pb};
+use super::peers::PeerClients;
 use super::propose::{FormatGate, ProposeOutcome, Proposer};
 use super::quorum::QuorumTracker;
 use super::read_index::ReadIndex;
-use super::session::{HelloError, PROTOCOL_VERSION, PeerRefusal, PeerSessions};
+use super::session::{HelloError, PROTOCOL_VERSION, PeerRefusal, PeerSessions, boot_of_caller};
 use super::sink_progress::SharedSinkProgress;
 use super::snapshot::{SNAPSHOT_LEN_MAX, SnapshotBytes};
 use super::state_digests::StateDigests;
@@ -55,6 +57,8 @@ const SNAPSHOT_BUFFER_LEN: usize = 1024 * 1024;
 pub struct PeerService {
     pub raft: Raft,
     pub log: LogStore,
+    pub leader_check: LeaderCheck,
+    pub peers: PeerClients,
     pub detector: FailureDetector,
     pub progress: watch::Receiver<ApplyProgress>,
     pub reads: ReadIndex,
@@ -288,10 +292,12 @@ impl Peer for PeerService {
         request: Request<pb::AppendEntriesRequest>,
     ) -> Result<Response<pb::AppendEntriesResponse>, Status> {
         self.caller(&request, false)?;
+        let boot = boot_of_caller(request.metadata())?;
         let message = request.into_inner();
         let age = Some(message.quorum_age_ms).filter(|age| *age != u64::MAX);
         let (age, echo_ms) = (age.map(Duration::from_millis), message.echo_ms);
         let message = convert::append_request_from_pb(message).map_err(malformed)?;
+        self.leader_check.check_entries(boot, &message).await?;
         let (vote, committed) = (message.vote, message.leader_commit);
         let known_vote = self.log.vote();
         // Record the contact before passing the message to openraft, which may be blocked on disk I/O.
@@ -316,6 +322,7 @@ impl Peer for PeerService {
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteResponse>, Status> {
         self.caller(&request, false)?;
+        self.leader_check.require_no_conflict()?;
         let message = convert::vote_request_from_pb(request.into_inner()).map_err(malformed)?;
         let answer = self.raft.vote(message).await.map_err(stopped)?;
         Ok(self.answer(convert::vote_response_to_pb(&answer)))
@@ -326,6 +333,7 @@ impl Peer for PeerService {
         request: Request<pb::PreVoteRequest>,
     ) -> Result<Response<pb::PreVoteResponse>, Status> {
         self.caller(&request, false)?;
+        self.leader_check.require_no_conflict()?;
         let last = convert::optional_log_id_from_pb(request.into_inner().last_log_id);
         let granted = self.detector.grants_pre_vote(last.map_err(malformed)?);
         Ok(self.answer(pb::PreVoteResponse { granted }))
@@ -336,12 +344,16 @@ impl Peer for PeerService {
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::SnapshotResponse>, Status> {
         self.caller(&request, false)?;
+        self.leader_check.require_no_conflict()?;
+        let boot = boot_of_caller(request.metadata())?;
         let Ok(_receiving) = self.snapshot_lock.try_lock() else {
             return Err(Status::resource_exhausted(
                 "another snapshot is being received",
             ));
         };
         let (vote, snapshot) = self.receive_snapshot(request.into_inner()).await?;
+        let last = snapshot.meta.last_log_id;
+        self.leader_check.check_snapshot(boot, vote, last).await?;
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
         let answer = installed.map_err(stopped)?;
         Ok(self.answer(pb::SnapshotResponse {
@@ -393,6 +405,11 @@ impl Peer for PeerService {
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         self.caller(&request, false)?;
+        if self.peers.log_conflicts().current().is_some() {
+            return Err(Status::failed_precondition(
+                "the members have committed different histories",
+            ));
+        }
         // Contacting the followers would keep them from electing another leader.
         if self.clocks.check().skew().is_some() {
             return Err(Status::failed_precondition(

@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use super::config::ClusterId;
 use super::convert;
 use super::log_store::LogStore;
-use super::type_config::{LogId, NodeId, Vote};
+use super::type_config::{LeaderId, LogId, NodeId, Vote};
 use crate::store::StoreError;
 
 /// Version of the peer protocol.
@@ -328,6 +328,66 @@ impl PeerSessions {
         self.0.log.remember_peer(node, memory, false).await
     }
 
+    /// Returns the last entry that `node` acknowledged to this member under `vote`.
+    #[must_use]
+    pub fn acknowledged_under(&self, node: NodeId, vote: &Vote) -> Option<LogId> {
+        let (log_id, led) = self.peers().get(&node)?.acknowledged()?;
+        (led.leader_id == vote.leader_id).then_some(log_id)
+    }
+
+    /// Records which process leads in a term. The record is written no later than that leader's first entry.
+    ///
+    /// # Errors
+    /// Fails if the log is closed.
+    pub async fn record_leadership(
+        &self,
+        leader: LeaderId,
+        boot: InstanceId,
+    ) -> Result<(), StoreError> {
+        let memory = {
+            let mut peers = self.peers();
+            let Some(peer) = peers.get_mut(&leader.node_id) else {
+                return Ok(());
+            };
+            if peer
+                .last_term()
+                .is_some_and(|(term, _)| term >= leader.term)
+            {
+                return Ok(());
+            }
+            peer.memory.leadership = Some(leadership(leader, Some(boot)));
+            peer.memory.clone()
+        };
+        self.0
+            .log
+            .remember_peer(leader.node_id, memory, false)
+            .await
+    }
+
+    /// Returns the process that led in this term, if it is known.
+    #[must_use]
+    pub fn boot_of_leader(&self, leader: LeaderId) -> Option<InstanceId> {
+        if leader.node_id == self.0.instance.node_id {
+            let saved = *self.0.log.watch_saved_vote().borrow();
+            let leads = saved.is_some_and(|vote| vote.committed && vote.leader_id == leader);
+            return leads.then_some(self.0.instance.boot);
+        }
+        let (term, boot) = self.peers().get(&leader.node_id)?.last_term()?;
+        (term == leader.term).then_some(boot)
+    }
+
+    /// Identifies the leader that created this member's last committed entry.
+    #[must_use]
+    pub fn committed_under(&self) -> Option<pb::Leadership> {
+        let leader = self
+            .0
+            .log
+            .last_committed()
+            .max(self.0.log.last_purged())?
+            .leader_id;
+        Some(leadership(leader, self.boot_of_leader(leader)))
+    }
+
     /// Records the clock value from a response; see `AppendEntriesRequest.echo_ms`.
     pub fn record_peer_clock(&self, node: NodeId, clock_ms: u64) {
         if let Some(peer) = self.peers().get_mut(&node) {
@@ -442,6 +502,12 @@ pub enum HelloError {
 }
 
 impl KnownPeer {
+    /// Returns the latest term in which the peer led this member, and its process at that time.
+    fn last_term(&self) -> Option<(u64, InstanceId)> {
+        let known = self.memory.leadership.as_ref()?;
+        Some((known.leader?.term, mark(&known.boot, "boot").ok()?))
+    }
+
     /// Returns the last entry that the peer acknowledged while this member was the leader, and the vote at that time.
     fn acknowledged(&self) -> Option<(LogId, Vote)> {
         let log_id = convert::log_id_from_pb(self.memory.acknowledged?).ok()?;
@@ -522,6 +588,24 @@ impl KnownPeer {
         }
         Ok(())
     }
+}
+
+fn leadership(leader: LeaderId, boot: Option<InstanceId>) -> pb::Leadership {
+    pb::Leadership {
+        leader: Some(pb::LeaderId {
+            term: leader.term,
+            node_id: leader.node_id,
+        }),
+        boot: boot.map_or_else(Vec::new, Vec::from),
+    }
+}
+
+/// Returns the ID of the process that sent a request.
+///
+/// # Errors
+/// Fails if the metadata is malformed.
+pub fn boot_of_caller(metadata: &MetadataMap) -> Result<InstanceId, Status> {
+    binary(metadata, BOOT).map_err(PeerRefusal::into_status)
 }
 
 fn mark(bytes: &[u8], field: &'static str) -> Result<InstanceId, PeerRefusal> {

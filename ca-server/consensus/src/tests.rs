@@ -23,6 +23,7 @@ mod log;
 mod long_link;
 mod machine;
 mod peers;
+mod reverted;
 mod rot;
 mod session;
 mod state;

@@ -29,6 +29,7 @@ impl RaftTypeConfig for TypeConfig {
 
 pub type Raft = openraft::Raft<TypeConfig>;
 pub type Entry = openraft::Entry<TypeConfig>;
+pub type LeaderId = openraft::LeaderId<NodeId>;
 pub type LogId = openraft::LogId<NodeId>;
 pub type Vote = openraft::Vote<NodeId>;
 pub type Membership = openraft::Membership<NodeId, BasicNode>;

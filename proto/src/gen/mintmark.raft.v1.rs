@@ -2196,6 +2196,18 @@ pub struct CompareRequest {
     /// the latest mark, and the latest with a digest of the whole state
     #[prost(message, repeated, tag = "1")]
     pub marks: ::prost::alloc::vec::Vec<StateMark>,
+    /// of the last committed entry; absent: an older release
+    #[prost(message, optional, tag = "2")]
+    pub committed_under: ::core::option::Option<Leadership>,
+}
+/// A term of one leader. A leader never resumes a term after a restart, so each term has one boot ID.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Leadership {
+    #[prost(message, optional, tag = "1")]
+    pub leader: ::core::option::Option<LeaderId>,
+    /// empty if unknown
+    #[prost(bytes = "vec", tag = "2")]
+    pub boot: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CompareResponse {
@@ -2219,6 +2231,12 @@ pub struct CompareResponse {
     /// for operators
     #[prost(message, optional, tag = "7")]
     pub health: ::core::option::Option<super::super::cluster::v1::Health>,
+    /// as in the request
+    #[prost(message, optional, tag = "8")]
+    pub committed_under: ::core::option::Option<Leadership>,
+    /// a leader that lacks entries which the member has committed
+    #[prost(uint64, optional, tag = "9")]
+    pub conflicting_leader: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SeeAgentsRequest {
@@ -2693,6 +2711,9 @@ pub struct PeerMemory {
     /// the boot ID of the process that sent the last acknowledgement
     #[prost(bytes = "vec", tag = "5")]
     pub boot: ::prost::alloc::vec::Vec<u8>,
+    /// the peer's latest term as this member's leader
+    #[prost(message, optional, tag = "6")]
+    pub leadership: ::core::option::Option<Leadership>,
 }
 /// The header of a checkpoint. The encoded state follows in chunks.
 #[derive(Clone, PartialEq, ::prost::Message)]

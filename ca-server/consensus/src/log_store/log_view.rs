@@ -3,6 +3,7 @@
 //! The tail is contiguous, ends at the last entry, and contains every entry that is not yet durable. Durable entries
 //! stay cached as space permits, because they are about to be replicated and applied.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use mintmark_proto::mintmark::raft::v1 as pb;
@@ -231,6 +232,26 @@ impl InMemoryLogState {
         })
     }
 
+    /// Returns true if no log can contain both `other` and this log's committed entries.
+    pub fn contradicts_committed(&self, other: LogId, applied: Option<LogId>) -> bool {
+        let Some(committed) = self.committed.max(self.purged).max(applied) else {
+            return false;
+        };
+        // While a snapshot is being installed, the log may still hold abandoned entries below the commit index.
+        let is_known =
+            other.index <= committed.index && self.log_id_at(committed.index) == Some(committed);
+        let same_index = self.log_id_at(other.index).filter(|_| is_known);
+        let mut certain = [Some(committed), self.purged, same_index]
+            .into_iter()
+            .flatten();
+        // Leader IDs never decrease along a log.
+        certain.any(|own| match other.index.cmp(&own.index) {
+            Ordering::Less => other.leader_id > own.leader_id,
+            Ordering::Equal => other.leader_id != own.leader_id,
+            Ordering::Greater => other.leader_id < own.leader_id,
+        })
+    }
+
     /// Whether this entry is in the log and on disk.
     pub fn holds_durably(&self, log_id: LogId) -> bool {
         Some(log_id) > self.purged
@@ -298,6 +319,31 @@ mod tests {
 
     fn indices(entries: &[Entry]) -> Vec<u64> {
         entries.iter().map(|entry| entry.log_id.index).collect()
+    }
+
+    #[test]
+    fn only_committed_entries_can_be_contradicted() {
+        let id = |term, index| entry(term, index).log_id;
+        let mut view = InMemoryLogState::default();
+        view.append(&[
+            entry(1, 0),
+            entry(1, 1),
+            entry(2, 2),
+            entry(4, 3),
+            entry(4, 4),
+        ]);
+        assert!(!view.contradicts_committed(id(5, 0), None));
+        view.set_committed(Some(id(4, 3)));
+        view.purge(id(1, 1));
+        for fits in [id(1, 0), id(1, 1), id(2, 2), id(4, 3), id(5, 4), id(4, 9)] {
+            assert!(!view.contradicts_committed(fits, None), "{fits}");
+        }
+        for other in [id(2, 0), id(1, 2), id(3, 2), id(5, 3), id(3, 9)] {
+            assert!(view.contradicts_committed(other, None), "{other}");
+        }
+        assert!(view.contradicts_committed(id(5, 4), Some(id(4, 4))));
+        let snapshot = Some(id(5, 9));
+        assert!(!view.contradicts_committed(id(5, 4), snapshot));
     }
 
     #[test]
