@@ -53,6 +53,10 @@ impl ElectionTimer {
 
     async fn campaign_after_timeout(&self) {
         self.wait_for_timeout().await;
+        // A learner never campaigns, but must stop forwarding proposals whose outcome it could not learn.
+        if self.status.get().role == RaftRole::Learner {
+            self.detector.suspect_leader();
+        }
         if !self.may_campaign() {
             return tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -73,7 +77,7 @@ impl ElectionTimer {
 
     async fn wait_for_timeout(&self) {
         let mut status = self.status.subscribe();
-        let is_eligible = |role| matches!(role, RaftRole::Follower | RaftRole::Candidate);
+        let is_eligible = |role| !matches!(role, RaftRole::Leader | RaftRole::Stopped);
         if status.wait_for(|now| is_eligible(now.role)).await.is_err() {
             return std::future::pending().await;
         }

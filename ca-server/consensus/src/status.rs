@@ -93,10 +93,13 @@ impl RaftStatus {
         Some(RemoteMember { node, address })
     }
 
-    /// During a pre-vote, openraft still follows the unresponsive leader.
+    /// During a pre-vote, and on a learner, openraft still follows the unresponsive leader.
     fn with_suspicion(mut self, is_leader_suspected: bool) -> Self {
         if is_leader_suspected && self.role == RaftRole::Follower {
             self.role = RaftRole::Candidate;
+            self.leader = None;
+        }
+        if is_leader_suspected && self.role == RaftRole::Learner {
             self.leader = None;
         }
         self

@@ -180,6 +180,27 @@ async fn a_partitioned_follower_reports_no_leader_and_returns_without_an_electio
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_non_voter_that_is_cut_off_refuses_proposals_instead_of_leaving_their_outcome_unknown() {
+    let mut cluster = Cluster::of(1).await;
+    cluster.start(2).await;
+    let address = super::harness::address(2);
+    cluster
+        .leader()
+        .consensus
+        .add_learner(2, &address)
+        .await
+        .unwrap();
+    cluster.propose(2, "a").await.unwrap();
+    cluster.cut(2);
+    sleep(SECOND * 2).await;
+    let refused = cluster.propose(2, "b").await.unwrap_err();
+    assert_eq!(refused, crate::ProposeError::NoLeader);
+    cluster.heal();
+    cluster.propose(2, "c").await.unwrap();
+    cluster.all_have(&["a", "c"]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_whose_large_packets_are_dropped_is_replaced() {
     let cluster = Cluster::of(3).await;
     cluster.cuts.1.lock().unwrap().insert(1);

@@ -128,8 +128,13 @@ async fn a_leaf_that_rotted_everywhere_is_replaced_by_its_hash_and_no_other_is()
 #[tokio::test(start_paused = true)]
 async fn a_leaf_is_not_given_up_that_a_member_has_and_cannot_verify() {
     let (mut cluster, names, hashes) = thirty_leaves().await;
-    for (node, rotten) in [(1, &[7][..]), (3, &[7]), (2, &[5, 7])] {
-        restart_with_rot(&mut cluster, node, rotten).await;
+    // Damage every copy before any is read, or a member could repair its own during an election.
+    let damage = [(1, &[7][..]), (3, &[7]), (2, &[5, 7])];
+    for (node, rotten) in damage {
+        restart_with_undetected_rot(&mut cluster, node, rotten).await;
+    }
+    for (node, rotten) in damage {
+        detect_rot(&cluster, node, rotten).await;
     }
     // The second gets leaf 5 from the others. Then they lose it, too.
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -151,8 +156,13 @@ async fn a_leaf_is_not_given_up_that_a_member_has_and_cannot_verify() {
     }
 }
 
-/// Stops a member that has everything on its disk, damages leaves there, and starts it again.
 async fn restart_with_rot(cluster: &mut Cluster, node: NodeId, rotten: &[u64]) {
+    restart_with_undetected_rot(cluster, node, rotten).await;
+    detect_rot(cluster, node, rotten).await;
+}
+
+/// Stops a member that has everything on its disk, damages leaves there, and starts it again.
+async fn restart_with_undetected_rot(cluster: &mut Cluster, node: NodeId, rotten: &[u64]) {
     let consensus = cluster.nodes[&node].consensus.clone();
     consensus.create_snapshot().await;
     status_is(&consensus, |now| now.snapshot_log_index.is_some()).await;
@@ -163,7 +173,10 @@ async fn restart_with_rot(cluster: &mut Cluster, node: NodeId, rotten: &[u64]) {
     }
     cluster.start(node).await;
     cluster.settled().await;
-    // Corruption is detected on read.
+}
+
+/// Corruption is detected on read.
+async fn detect_rot(cluster: &Cluster, node: NodeId, rotten: &[u64]) {
     for leaf in rotten {
         let consensus = &cluster.nodes[&node].consensus;
         let read = consensus.read_leaves(*leaf..leaf + 1, usize::MAX);
