@@ -3,6 +3,8 @@
 //! Every response passed to openraft comes from the addressed member, and from the process that completed Hello.
 
 use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,6 +58,8 @@ pub struct PeerLink {
     quorum: QuorumTracker,
     log: LogStore,
     stop: CancellationToken,
+    /// The furthest chunk that a connection has taken since the last complete snapshot transfer.
+    furthest_chunk: Arc<AtomicUsize>,
 }
 
 impl PeerLinks {
@@ -75,6 +79,7 @@ impl PeerLinks {
             quorum: self.quorum.clone(),
             log: self.log.clone(),
             stop: self.stop.clone(),
+            furthest_chunk: Arc::default(),
         }
     }
 }
@@ -187,23 +192,38 @@ impl PeerLink {
         vote: &Vote,
         snapshot: &Snapshot,
     ) -> Result<SnapshotResponse<NodeId>, CallError> {
-        let _transfer = self.peers.begin_snapshot_transfer(self.to.node);
+        let transfer = self.peers.begin_snapshot_transfer(self.to.node);
         let content = &snapshot.snapshot.0;
         let begin = without_blocking_priority_tasks(|| begin(vote, &snapshot.meta, content));
         let seconds = (content.len() as u64).div_ceil(SNAPSHOT_RATE_MIN);
         let time = SNAPSHOT_TIMEOUT_MIN
             .saturating_add(Duration::from_secs(seconds))
             .min(SNAPSHOT_TIMEOUT_MAX);
+        // An attempt that never connects, or stalls where the previous one did, must not hide a stuck leader.
+        let parts = || {
+            let (transfer, furthest) =
+                (Arc::downgrade(&transfer), Arc::clone(&self.furthest_chunk));
+            let numbered = chunks(begin.clone(), content.clone()).enumerate();
+            stream::iter(numbered.map(move |(number, chunk)| {
+                if furthest.fetch_max(number, Ordering::Relaxed) < number
+                    && let Some(has_advanced) = transfer.upgrade()
+                {
+                    has_advanced.store(true, Ordering::Relaxed);
+                }
+                chunk
+            }))
+        };
         let answer = self
             .peers
             .call_on(
                 Lane::Bulk,
                 &self.to,
                 time,
-                || stream::iter(chunks(begin.clone(), content.clone())),
+                parts,
                 |mut client, request| async move { client.install_snapshot(request).await },
             )
             .await?;
+        self.furthest_chunk.store(0, Ordering::Relaxed);
         let answered = self.understood(convert::vote_from_pb(answer.vote))?;
         if answered.leader_id == vote.leader_id
             && let Some(log_id) = snapshot.meta.last_log_id

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -118,7 +119,7 @@ struct Inner {
     round_trips: RoundTrips,
     log_conflicts: LogConflicts,
     syncs: SyncTimer,
-    snapshot_transfers: Mutex<BTreeMap<NodeId, Weak<()>>>,
+    snapshot_transfers: Mutex<BTreeMap<NodeId, Weak<AtomicBool>>>,
     channels: Mutex<BTreeMap<(NodeId, Lane), PeerConnection>>,
 }
 
@@ -175,10 +176,10 @@ impl PeerClients {
         &self.0.round_trips
     }
 
-    /// Marks a snapshot transfer to `node` as in progress until the returned guard is dropped.
+    /// Registers a snapshot transfer to `node`. It counts as in progress from when the flag is set until it is dropped.
     #[must_use]
-    pub fn begin_snapshot_transfer(&self, node: NodeId) -> Arc<()> {
-        let transfer = Arc::new(());
+    pub fn begin_snapshot_transfer(&self, node: NodeId) -> Arc<AtomicBool> {
+        let transfer = Arc::new(AtomicBool::new(false));
         self.0
             .snapshot_transfers
             .lock()
@@ -191,7 +192,8 @@ impl PeerClients {
         let transfers = self.0.snapshot_transfers.lock();
         transfers
             .get(&node)
-            .is_some_and(|transfer| transfer.strong_count() > 0)
+            .and_then(Weak::upgrade)
+            .is_some_and(|has_advanced| has_advanced.load(Ordering::Relaxed))
     }
 
     /// See [`latency_allowance`].

@@ -215,3 +215,21 @@ async fn a_leader_whose_large_packets_are_dropped_is_replaced() {
     assert!(matches!(follower.leader(), Some(2 | 3)));
     cluster.propose(2, &large).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn snapshots_for_a_dead_voter_do_not_hide_a_stuck_leader() {
+    let mut cluster = Cluster::of(5).await;
+    cluster.stop(5).await;
+    cluster.propose(1, "a").await.unwrap();
+    cluster.propose(1, "b").await.unwrap();
+    let leader = cluster.nodes[&1].consensus.clone();
+    leader.create_snapshot().await;
+    status_is(&leader, |now| now.snapshot_log_index.is_some()).await;
+    leader.purge().await;
+    sleep(SECOND).await;
+    // Connections to the dead voter hang instead of being refused.
+    cluster.cuts.2.lock().unwrap().insert(5);
+    cluster.cuts.1.lock().unwrap().insert(1);
+    cluster.propose(1, &"x".repeat(10_000)).await.unwrap_err();
+    status_is(&cluster.nodes[&2].consensus, |now| now.leader > Some(1)).await;
+}

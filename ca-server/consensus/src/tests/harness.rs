@@ -63,6 +63,8 @@ pub struct Cuts(
     Arc<Mutex<BTreeSet<NodeId>>>,
     /// Members whose large writes never arrive.
     pub Arc<Mutex<BTreeSet<NodeId>>>,
+    /// Members that never respond to a connection attempt.
+    pub Arc<Mutex<BTreeSet<NodeId>>>,
 );
 
 impl Cuts {
@@ -136,6 +138,9 @@ impl Network for CutNetwork {
         let ends = (self.own, host.parse().unwrap());
         if self.cuts.is_cut(ends) {
             return Err(io::ErrorKind::HostUnreachable.into());
+        }
+        if self.cuts.2.lock().unwrap().contains(&ends.1) {
+            return std::future::pending().await;
         }
         let mut inner = self.inner.connect(address).await?;
         if let Some(seed) = &self.distant {
