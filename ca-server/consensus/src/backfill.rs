@@ -238,9 +238,11 @@ impl<S: ReplicatedState> LeafBackfill<S> {
 
     /// Hashes all leaves, both local and fetched, and compares the result with the root hash in the state.
     async fn verify(&self) -> Result<(), BackfillError> {
-        let (size, root) = self
-            .machine
-            .read(|state| (state.audit_size(), state.audit_root()));
+        let (size, root) = self.machine.stored_audit_tree().await;
+        // The leaves of a snapshot that was installed in the meantime have to be fetched first.
+        if self.leaves().first_missing_range().is_some() {
+            return Err(BackfillError::NoMember);
+        }
         let fetched = self.leaves().unverified_ranges();
         let (mut lost, mut newly_lost) = (RangeSet::default(), RangeSet::default());
         let mut frontier = Frontier::new();

@@ -226,6 +226,12 @@ impl<S: ReplicatedState> StateMachine<S> {
         &self.0.leaves
     }
 
+    /// Returns the size and root of the audit tree between two entries, when all its leaves have reached the store.
+    pub async fn stored_audit_tree(&self) -> (u64, [u8; 32]) {
+        let _applying = self.0.applying.lock().await;
+        self.read(|state| (state.audit_size(), state.audit_root()))
+    }
+
     /// Modifies the state without a log entry, to simulate memory corruption.
     #[cfg(test)]
     pub(super) fn corrupt_state(&self, change: impl FnOnce(&mut S)) {
@@ -397,6 +403,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         if core.compact_since.is_some() {
             self.0.leaves.enable_compact_layout();
         }
+        let _applying = self.0.applying.lock().await;
         without_blocking_priority_tasks(|| *self.lock_for_writing() = core);
         self.0.leaves.extend_to(size);
         *self.digested() = None;

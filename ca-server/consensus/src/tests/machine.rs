@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mintmark_identity::entropy::SeededEntropy;
 use mintmark_proto::mintmark::raft::v1 as pb;
-use mintmark_runtime::testing::disk::SimDisk;
+use mintmark_runtime::testing::disk::{DiskFaults, Latency, SimDisk};
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 
@@ -184,4 +184,36 @@ async fn overlapping_readers_do_not_starve_apply() {
     for reader in readers {
         assert!(reader.join().unwrap(), "a reader never saw the entry");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_tree_to_verify_has_no_leaves_that_are_still_being_stored() {
+    let disk = SimDisk::new(1);
+    let delay = std::time::Duration::from_millis(10);
+    disk.set_faults(DiskFaults {
+        latency: Some(Latency {
+            min: delay,
+            max: delay,
+        }),
+        ..DiskFaults::default()
+    });
+    let mut machine = machine(&disk, &waiters()).await;
+    // As after a restart, the first leaf is on disk, so applying it waits for a read.
+    machine
+        .leaves()
+        .append(0, vec![b"a".to_vec()])
+        .await
+        .unwrap();
+    machine.leaves().flush().await.unwrap();
+    let reader = machine.clone();
+    let reading = async {
+        assert_eq!(reader.leaves().size(), 1, "the entry is half applied");
+        let (size, _) = reader.stored_audit_tree().await;
+        assert_eq!((size, reader.leaves().size()), (2, 2));
+    };
+    let applying = machine.apply([entry(1, vec![command("a", TERM), command("b", TERM)])]);
+    futures_util::future::join(applying, reading)
+        .await
+        .0
+        .unwrap();
 }
