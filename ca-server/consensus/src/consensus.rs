@@ -345,6 +345,13 @@ impl<S: ReplicatedState> Consensus<S> {
             .common_format_version(all.filter(|node| *node != own))
     }
 
+    /// Probes every member now, and returns true if all support `format`. A recent report is not enough to raise the
+    /// format, because its sender may since have been stopped for a rollback.
+    pub async fn all_members_confirm_format(&self, format: u32) -> bool {
+        let members = self.0.status.get().members.into_keys().collect();
+        self.0.membership.all_support_format(members, format).await
+    }
+
     /// Returns the newest format that a server supports, if the server has reported its version recently.
     #[must_use]
     pub fn format_version_of(&self, server: NodeId) -> Option<u32> {

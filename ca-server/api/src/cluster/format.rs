@@ -1,7 +1,7 @@
 //! Upgrades the cluster format (`mintmark_state::format`) once every server is running a newer release.
 //!
-//! The format is only upgraded to a version that every server has recently reported as supported
-//! (`mintmark_consensus::formats`). This happens automatically one day after the last server upgrade, which leaves time
+//! The format is only upgraded to a version that every server confirms at that moment.
+//! This happens automatically one day after the last server upgrade, which leaves time
 //! to roll back, or earlier at an operator's request.
 
 use std::collections::BTreeMap;
@@ -41,7 +41,9 @@ pub fn start_format_upgrade_job(consensus: Consensus, tasks: &Tasks) {
                 upgraded = None;
                 continue;
             }
-            if upgraded.get_or_insert_with(Instant::now).elapsed() < ROLLBACK_WINDOW {
+            if upgraded.get_or_insert_with(Instant::now).elapsed() < ROLLBACK_WINDOW
+                || !consensus.all_members_confirm_format(format).await
+            {
                 continue;
             }
             let actor = Actor::server(consensus.node_id());
@@ -87,11 +89,13 @@ pub(crate) async fn upgrade_format_now(
         kind: Refusal::Conflict,
         detail,
     };
-    let Some(format) = common_format_version(&guard.consensus) else {
-        let detail = "not all servers are reachable; see `mintmark cluster status`";
-        return Err(refused(detail.to_owned()));
-    };
+    let unreachable =
+        || refused("not all servers are reachable; see `mintmark cluster status`".to_owned());
+    let format = common_format_version(&guard.consensus).ok_or_else(unreachable)?;
     if format > now {
+        if !guard.consensus.all_members_confirm_format(format).await {
+            return Err(unreachable());
+        }
         let body = command::Body::RaiseFormat(RaiseFormat { format });
         guard.propose(proposer, body, None).await?;
         return Ok(format);

@@ -50,3 +50,15 @@ async fn a_follower_that_has_missed_the_new_format_catches_up_instead_of_refusin
     cluster.propose(follower, NEEDS_FORMAT_2).await.unwrap();
     cluster.all_have(&[RAISES_FORMAT, NEEDS_FORMAT_2]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_has_just_stopped_does_not_confirm_a_format() {
+    let mut cluster = Cluster::of(3).await;
+    let leader = cluster.leader().consensus.clone();
+    let newest = mintmark_state::FORMAT_NEWEST;
+    assert!(leader.all_members_confirm_format(newest).await);
+    assert!(!leader.all_members_confirm_format(newest + 1).await);
+    cluster.stop(3).await;
+    assert_eq!(leader.format_version_of(3), Some(newest));
+    assert!(!leader.all_members_confirm_format(newest).await);
+}
