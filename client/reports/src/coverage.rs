@@ -30,6 +30,7 @@ pub struct LogHistory {
     is_scoped: bool,
     erased: u64,
     lost: u64,
+    newer: u64,
 }
 
 impl LogHistory {
@@ -83,6 +84,8 @@ impl LogHistory {
             self.lost = self.lost.saturating_add(1);
         } else if !leaf.erased_sha256.is_empty() {
             self.erased = self.erased.saturating_add(1);
+        } else if !leaf.newer_encoding.is_empty() {
+            self.newer = self.newer.saturating_add(1);
         }
     }
 
@@ -141,6 +144,12 @@ impl LogHistory {
             warnings.push(format!(
                 "All servers have lost the content of {} in this period, so the figures may be too low.",
                 count(self.lost, "event")
+            ));
+        }
+        if self.newer > 0 {
+            warnings.push(format!(
+                "A newer release wrote {} in this period, with details that this report omits.",
+                count(self.newer, "event")
             ));
         }
         if self.is_scoped {

@@ -11,7 +11,7 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_tlog::Hash;
-use prost::Message as _;
+use mintmark_verifier::leaf::logged_bytes;
 use serde::{Deserialize, Serialize};
 
 /// The format that this build writes and reads.
@@ -163,7 +163,7 @@ impl SampleLeaf {
             action: leaf.action.clone(),
             subject: leaf.subject.clone(),
             decision: leaf.decision.clone(),
-            leaf: BASE64.encode(leaf.encode_to_vec()),
+            leaf: BASE64.encode(logged_bytes(leaf)),
             hashes: hashes.iter().map(|hash| BASE64.encode(hash)).collect(),
         }
     }

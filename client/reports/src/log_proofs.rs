@@ -15,7 +15,7 @@ use mintmark_proto::mintmark::compliance::v1::compliance_client::ComplianceClien
 use mintmark_tlog::note::{NoteVerifier, SignedNote};
 use mintmark_tlog::offline::OfflineProof;
 use mintmark_tlog::{Checkpoint, Hash, leaf_hash};
-use prost::Message as _;
+use mintmark_verifier::leaf::logged_bytes;
 use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
@@ -83,7 +83,7 @@ impl LogProver {
         }
         let mut proved = Vec::new();
         for (index, leaf) in leaves {
-            let proof = self.prove_leaf(index, leaf.encode_to_vec()).await?;
+            let proof = self.prove_leaf(index, logged_bytes(leaf)).await?;
             proved.push(SampleLeaf::new(leaf, &proof.hashes));
         }
         Ok(proved)

@@ -19,6 +19,7 @@ mod leaf_time;
 pub mod log_key;
 pub mod log_source;
 pub mod logged_svid;
+mod newer_leaf;
 pub mod offline;
 pub mod prove;
 pub mod redacted_config;

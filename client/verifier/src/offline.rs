@@ -108,6 +108,8 @@ pub struct VerifiedLog {
     pub with_leaves: bool,
     /// Number of leaves for which only the hash could be verified.
     pub only_hashes: u64,
+    /// Number of leaves from a newer release, which were verified but decoded only in part.
+    pub newer: u64,
     /// Whether the incident document matches the one recorded in the log.
     pub incident: bool,
     pub witnesses: Option<Vec<Cosigner>>,
@@ -152,7 +154,7 @@ pub fn verify_log<'a>(
             LogSource::InMemoryFiles(_) => LeafContents::Required,
             _ => LeafContents::IfAvailable,
         };
-        let (mut read, mut has_incident) = (0_u64, false);
+        let (mut read, mut newer, mut has_incident) = (0_u64, 0_u64, false);
         log.read(tiles, wanted, |tile| {
             for (index, bytes) in tile.leaves() {
                 if !(from..end).contains(&index) {
@@ -160,6 +162,7 @@ pub fn verify_log<'a>(
                 }
                 let leaf = leaf::read_leaf_at(index, bytes)?;
                 read = read.saturating_add(u64::from(!is_erased(bytes)));
+                newer += u64::from(!leaf.newer_encoding.is_empty());
                 has_incident |= expected.is_of_incident(&leaf);
                 on_leaf(leaf)?;
             }
@@ -182,6 +185,7 @@ pub fn verify_log<'a>(
             checked: end.saturating_sub(from),
             with_leaves: read > 0,
             only_hashes: end.saturating_sub(from).saturating_sub(read),
+            newer,
             incident: has_incident,
             witnesses,
         })

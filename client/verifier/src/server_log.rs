@@ -26,6 +26,8 @@ pub struct VerifiedServerLog {
     pub only_hashes: u64,
     /// Number of leaves lost to disk corruption.
     pub lost: u64,
+    /// Number of leaves from a newer release, which were verified but decoded only in part.
+    pub newer: u64,
     pub root: Hash,
     pub checkpoint_size: u64,
     pub witnesses: Option<Vec<Cosigner>>,
@@ -78,6 +80,7 @@ pub fn verify_server_log(
             leaves: tree.size(),
             only_hashes: rebuilt.only_hashes,
             lost: rebuilt.lost,
+            newer: rebuilt.newer,
             root: tree.root(),
             checkpoint_size: signed.size,
             witnesses,
@@ -93,6 +96,7 @@ struct RebuiltTrees {
     altered: Option<u64>,
     only_hashes: u64,
     lost: u64,
+    newer: u64,
 }
 
 async fn rebuild(
@@ -137,8 +141,9 @@ async fn rebuild(
 impl RebuiltTrees {
     fn push(&mut self, leaf: &[u8], recorded: Option<&Vec<u8>>) -> Result<(), Failure> {
         let index = self.leaves.size();
-        leaf::read_leaf_at(index, leaf)
+        let decoded = leaf::read_leaf_at(index, leaf)
             .map_err(|e| broken(&format!("event {index} is invalid")).with_reason(e.to_string()))?;
+        self.newer += u64::from(!decoded.newer_encoding.is_empty());
         // Only the hash remains of an erased leaf.
         let hash = stored_hash(leaf);
         self.only_hashes += u64::from(is_erased(leaf));
@@ -231,6 +236,20 @@ mod tests {
             rebuilt.push(&shown, Some(&hash.to_vec())).unwrap();
         }
         (rebuilt, honest.root())
+    }
+
+    #[test]
+    fn a_newer_leaf_verifies_unless_its_unknown_field_was_altered() {
+        let newer = |value: u8| [leaf(0), vec![0xf8, 0x7f, value]].concat();
+        for (value, is_valid) in [(1, true), (2, false)] {
+            let mut rebuilt = RebuiltTrees::default();
+            rebuilt.push(&newer(value), None).unwrap();
+            assert_eq!(rebuilt.newer, 1);
+            assert_eq!(
+                rebuilt.compare("x", &leaf_hash(&newer(1))).is_ok(),
+                is_valid
+            );
+        }
     }
 
     #[test]

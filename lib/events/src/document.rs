@@ -63,7 +63,7 @@ pub fn decode_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, DocumentEr
             claimed_index: leaf.index,
         });
     }
-    if leaf.encode_to_vec() != bytes {
+    if leaf.encode_to_vec() != bytes || !leaf.newer_encoding.is_empty() {
         return Err(DocumentError::NotCanonical { index });
     }
     Ok(leaf)
@@ -108,6 +108,9 @@ pub struct LeafDocument {
     federation: Option<FederationDocument>,
     #[serde(skip_serializing_if = "Option::is_none")]
     change: Option<ChangeDocument>,
+    /// The whole leaf, if a newer release wrote it and the fields above are incomplete.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    newer_encoding: String,
 }
 
 /// The before-and-after diff of an audit event.
@@ -386,6 +389,7 @@ impl From<wire::Leaf> for LeafDocument {
             approval: leaf.approval.map(Into::into),
             federation: leaf.federation.map(Into::into),
             change: leaf.change.map(Into::into),
+            newer_encoding: hex::encode(leaf.newer_encoding),
         }
     }
 }

@@ -55,6 +55,9 @@ pub struct Leaf {
     /// since format 7
     #[prost(message, optional, tag = "210")]
     pub change: ::core::option::Option<Change>,
+    /// Never stored or sent. A client keeps the leaf's bytes here if they have fields that it does not know.
+    #[prost(bytes = "vec", tag = "2000")]
+    pub newer_encoding: ::prost::alloc::vec::Vec<u8>,
 }
 /// The effect of an action on one object, field by field. Used by approvers, the site policy and auditors.
 #[derive(Clone, PartialEq, ::prost::Message)]

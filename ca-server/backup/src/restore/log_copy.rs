@@ -94,6 +94,9 @@ struct Line {
     attestation: Option<AttestationPart>,
     #[serde(default)]
     change: Option<ChangeDocument>,
+    /// Set if the program that made the copy could decode only part of the event.
+    #[serde(default)]
+    newer_encoding: String,
 }
 
 #[derive(Deserialize)]
@@ -196,7 +199,14 @@ fn lines(input: impl BufRead) -> impl Iterator<Item = Result<Line, LogCopyError>
         let failed = |problem: String| LogCopyError::InvalidLine { line, problem };
         let text = text.map_err(|error| failed(error.to_string()))?;
         let text = text.trim_start_matches('\u{feff}');
-        serde_json::from_str(text).map_err(|error| failed(error.to_string()))
+        let event: Line = serde_json::from_str(text).map_err(|error| failed(error.to_string()))?;
+        // The omitted fields may describe a revocation.
+        if !event.newer_encoding.is_empty() {
+            let problem =
+                "an older release exported only part of it; use a copy from the servers' release";
+            return Err(failed(problem.to_owned()));
+        }
+        Ok(event)
     })
 }
 

@@ -163,6 +163,7 @@ fn print_server_log(
         "leaves": log.leaves => label("verified"), text(verified);
         "only_hashes": log.only_hashes;
         "lost": log.lost;
+        "newer": log.newer;
         "root": hex::encode(log.root) => label("root");
         "checkpoint_size": log.checkpoint_size;
         _: format!("signed at {} leaves, signature and root match", log.checkpoint_size) => label("checkpoint");
@@ -244,6 +245,7 @@ fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), 
         "checked": log.checked;
         "with_leaves": log.with_leaves;
         "only_hashes": log.only_hashes;
+        "newer": log.newer;
         "incident": log.incident => omit_empty;
         _: incident.unwrap_or_default() => optional_label("incident");
     };

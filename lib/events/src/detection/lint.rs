@@ -18,7 +18,7 @@ const FIELDS: &str = "\
     grant.review_by grant.role grant.scope grant.until index issuance.agent issuance.audience_sha256 \
     issuance.authority_id issuance.basis issuance.entry_id issuance.entry_revision issuance.kind issuance.not_after \
     issuance.not_before issuance.on_behalf_of issuance.profile_version issuance.serial issuance.spki_sha256 \
-    issuance.svid_hash log_index reason repeats request_sha256 subject time version";
+    issuance.svid_hash log_index newer_encoding reason repeats request_sha256 subject time version";
 const LISTS: &str = "\
     attestation.shown change.fields entry.selectors federation.authority_hashes federation.redirects missing";
 

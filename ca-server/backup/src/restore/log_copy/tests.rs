@@ -199,3 +199,14 @@ fn a_copy_shows_the_epochs_of_earlier_restores() {
     assert_eq!(told(&lines, 1).unwrap().last_epoch, 3);
     assert_eq!(told(&lines, 2).unwrap().last_epoch, 0);
 }
+
+#[test]
+fn an_event_that_was_exported_only_in_part_is_refused() {
+    let leaf = Leaf {
+        newer_encoding: vec![1],
+        ..Leaf::default()
+    };
+    let document = mintmark_events::document::LeafDocument::from(leaf);
+    let refused = told(&[serde_json::to_string(&document).unwrap()], 0).unwrap_err();
+    assert!(refused.to_string().contains("only part"), "{refused}");
+}
