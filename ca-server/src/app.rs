@@ -8,6 +8,7 @@ mod assemble;
 pub(crate) mod create_cluster;
 mod detection;
 pub mod error;
+pub mod founding_marker;
 mod gauges;
 pub(crate) mod identity_files;
 mod issuance_monitor;
@@ -112,6 +113,7 @@ impl Server {
 }
 
 async fn start(host: Host, config: Config, tasks: Tasks) -> Result<RunningServer, StartError> {
+    founding_marker::refuse_second_founding(&*host.disk, &config)?;
     let mut startup = ServerStartup::prepare(host, config, tasks).await?;
     let record = OwnServerRecord {
         name: startup.config.name.clone(),
@@ -129,6 +131,7 @@ async fn start(host: Host, config: Config, tasks: Tasks) -> Result<RunningServer
     let own = consensus.clone();
     let started = async {
         startup.create_cluster_if_needed(&own, &record).await?;
+        founding_marker::mark_generated_config(&*startup.host.disk, &startup.config);
         startup.start_services(own, record).await
     };
     match started.await {
@@ -147,10 +150,7 @@ async fn choose_join(host: &Host, config: &Config) -> Result<Option<JoinConfig>,
         JoinSecret::File(path) => !host.disk.exists(path).unwrap_or(true),
         _ => false,
     };
-    let runs_in_pod = config
-        .kubernetes
-        .as_ref()
-        .is_some_and(|one| one.servers.is_some());
+    let runs_in_pod = config.runs_in_stateful_set();
     match config.join.clone() {
         // Fall back to the pod's own token.
         Some(join) if runs_in_pod && is_missing(&join) => discover_join_config(host, config).await,

@@ -38,6 +38,10 @@ cp -a %{content}/. %{buildroot}/
 # Cluster state is kept in /var/lib/mintmark, even if the package is removed.
 %post
 if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
+# With this marker, an existing server that loses its data refuses to create a second CA.
+if [ -e /etc/mintmark/server.toml ] && grep -qs '"cluster_id"' /var/lib/mintmark/data/server.json; then
+  touch /etc/mintmark/server.toml.founded || true
+fi
 
 %preun
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then

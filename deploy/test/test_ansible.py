@@ -182,6 +182,7 @@ class Role(unittest.TestCase):
 
     def replace_a_lost_disk(self):
         self.on("ca1", "systemctl stop mintmark-server && rm -r /var/lib/private/mintmark")
+        self.on("ca1", "! systemctl start mintmark-server && journalctl --sync && journalctl -u mintmark-server | grep MM-1015")
         create = guide("ansible-playbook")
         self.assertEqual(self.play(command=create, fails_with="mintmark cluster remove 1"), [])
         self.machines.on("ca2", "mintmark cluster remove 1")

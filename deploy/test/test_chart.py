@@ -46,6 +46,10 @@ def outside(configuration):
 
 
 class Chart(unittest.TestCase):
+    def test_the_record_of_the_cluster_outlives_the_release(self):
+        [record] = [one for one in helm("template", "m", CHART, *BASE).split("---") if "\n  name: m-cluster\n" in one]
+        self.assertIn("helm.sh/resource-policy: keep", record)
+
     def test_each_step_of_an_installation_is_valid_and_ends_with_the_next_command(self):
         for step, values in STEPS.items():
             with self.subTest(step), Site() as site:

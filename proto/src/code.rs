@@ -61,6 +61,8 @@ codes! {
     STORE_FAILED = 1013;
     /// An operator removed this server from the cluster.
     REMOVED = 1014;
+    /// The server has no data, but its cluster already exists.
+    ALREADY_FOUNDED = 1015;
     /// The method requires authentication, but the caller has no identity.
     UNAUTHENTICATED = 1101;
     /// The caller is not authorized.

@@ -73,6 +73,20 @@ pub enum StartError {
     Store(#[from] StoreError),
     #[error("{code}: cannot create the cluster: {0}", code = code::INIT_FAILED)]
     Init(String),
+    #[error(
+        "{}: refusing to create a second CA: {} has no cluster data, but the cluster already exists according to \
+         {evidence}", code::ALREADY_FOUNDED, directory.display()
+    )]
+    AlreadyFounded {
+        directory: PathBuf,
+        evidence: String,
+    },
+    #[error(
+        "{}: this pod has no data, and cannot reach the cluster that is recorded in the servers' ConfigMap; it \
+         will not create a second CA",
+        code::JOIN_FAILED
+    )]
+    RecordedClusterUnreachable(#[source] Box<JoinError>),
     #[error("{}: cannot join the cluster", code::JOIN_FAILED)]
     Join(#[from] JoinError),
     #[error("{code}: the cluster returned an invalid response: {0}", code = code::JOIN_FAILED)]
@@ -166,9 +180,11 @@ impl StartError {
             Self::Consensus(error) => open_code(error),
             Self::Store(error) => store_code(error),
             Self::Init(_) => code::INIT_FAILED,
-            Self::Join(_) | Self::InvalidJoinResponse(_) | Self::UnknownCluster(_) => {
-                code::JOIN_FAILED
-            }
+            Self::AlreadyFounded { .. } => code::ALREADY_FOUNDED,
+            Self::Join(_)
+            | Self::RecordedClusterUnreachable(_)
+            | Self::InvalidJoinResponse(_)
+            | Self::UnknownCluster(_) => code::JOIN_FAILED,
             Self::Internal(_) => code::TASK_FAILED,
         }
     }
@@ -203,7 +219,7 @@ fn exit_code(code: Code) -> u8 {
         code::STORE | code::STORE_FAILED => 74,
         code::DATA_DIR_LOCKED => 75,
         code::WRONG_KEK => 77,
-        code::DATA_DIR_FOREIGN | code::VAULT_UNUSABLE | code::REMOVED => 78,
+        code::DATA_DIR_FOREIGN | code::VAULT_UNUSABLE | code::REMOVED | code::ALREADY_FOUNDED => 78,
         _ => 70,
     }
 }

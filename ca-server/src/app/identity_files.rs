@@ -130,6 +130,16 @@ pub fn was_admitted(disk: &dyn Disk, data_dir: &Path) -> bool {
     identity.is_some_and(|identity| identity.membership.is_some())
 }
 
+/// Whether this data directory certainly belongs to no cluster. An unreadable identity file may record a membership.
+pub(super) fn has_no_membership(disk: &dyn Disk, data_dir: &Path) -> bool {
+    let file = data_dir.join(IDENTITY_FILE);
+    read_optional(disk, &file).is_ok_and(|bytes| {
+        bytes.is_none_or(|bytes| {
+            parse(&file, &bytes).is_ok_and(|identity| identity.membership.is_none())
+        })
+    })
+}
+
 /// Returns the path of the sealed vault key pair.
 #[must_use]
 pub fn vault_file(keys_dir: &Path) -> PathBuf {

@@ -139,6 +139,9 @@ impl ServerStartup {
                 Err(refused) => refused,
             };
             if !refused.is_temporary() || Instant::now() >= patience {
+                if refused.is_temporary() && request.is_pod_token {
+                    return Err(StartError::RecordedClusterUnreachable(Box::new(refused)));
+                }
                 return Err(refused.into());
             }
             tracing::info!(
@@ -208,14 +211,19 @@ impl ServerStartup {
         let Some(cluster_id) = known.and_then(ClusterMembership::cluster_id) else {
             return Ok(());
         };
-        if consensus.is_member() {
-            let complete = self
-                .identity_files
-                .membership()
-                .and_then(ClusterMembership::key_and_peer_certificates);
-            if complete.is_some_and(|(key, own)| !key.is_empty() && !own.is_empty()) {
+        let complete = known.and_then(ClusterMembership::key_and_peer_certificates);
+        if complete.is_some_and(|(key, own)| !key.is_empty() && !own.is_empty()) {
+            if consensus.is_member() {
                 return Ok(());
             }
+            // Only the log was lost. Initializing it again would generate new keys.
+            let identity = self.identity_files.data_dir().join("server.json");
+            return Err(StartError::AlreadyFounded {
+                directory: self.identity_files.raft_folder(),
+                evidence: format!("the file {}", identity.display()),
+            });
+        }
+        if consensus.is_member() {
             // A previous start was interrupted. Check the log to see which steps were completed.
             let interrupted =
                 |_| StartError::Init("initialization of the Raft log has stalled".to_owned());

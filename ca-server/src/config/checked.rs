@@ -155,6 +155,13 @@ pub enum JoinSecret {
 }
 
 impl Config {
+    /// Whether the server finds its cluster through Kubernetes.
+    pub(crate) fn runs_in_stateful_set(&self) -> bool {
+        self.kubernetes
+            .as_ref()
+            .is_some_and(|one| one.servers.is_some())
+    }
+
     /// Returns the verifier for pods that request to join as servers, if this feature is enabled.
     #[must_use]
     pub fn server_pod_verifier(&self, host: &Host) -> Option<ServerPodVerifier> {

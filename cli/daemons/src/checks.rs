@@ -9,6 +9,7 @@ mod attestors;
 mod aws;
 mod denied_agent;
 pub mod development;
+mod founding;
 mod google_azure;
 pub mod kek_services;
 mod kubeconfigs;
@@ -54,6 +55,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
         .iter()
         .any(|one| one.severity == Severity::Critical);
     findings.extend(check_server_config(&config, path, &**disk));
+    findings.extend(founding::missing_marker_finding(&config, path, &**disk));
     findings.extend(upstream::finding(&config, &context.host).await);
     let content = disk.read(path).unwrap_or_default();
     let needs_services = kek_services::are_in_use(&config, &**disk);
@@ -82,7 +84,9 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     {
         Err(_) if is_full => findings.push(disk_full_finding().about(name)),
         Err(error) => {
-            findings.push(not_running_finding(DaemonRole::Server, path, &error).about(name))
+            let stopped = founding::lost_data_finding(&config, &**disk)
+                .unwrap_or_else(|| not_running_finding(DaemonRole::Server, path, &error));
+            findings.push(stopped.about(name));
         }
         Ok(_probe) => {
             let channel = socket_channel(&context.host, &config.listen.admin_socket);

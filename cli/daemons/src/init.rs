@@ -51,6 +51,10 @@ pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, F
             context.make_directory(&paths.state_dir, 0o700)?;
             context.write_secret(&paths.state_dir, &paths.join_token_file(), &token)?;
         }
+        // A restore starts with --only-write.
+        if run_mode != RunMode::WriteFilesOnly {
+            existing_config::check_not_founded(&paths, context)?;
+        }
         let report = InitReport {
             args: &args,
             installation: &installation,
@@ -65,6 +69,7 @@ pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, F
                 let mut service =
                     StartingDaemon::start(DaemonRole::Server, run_mode, &paths, context).await?;
                 service.wait_until_ready(args.setup.wait).await?;
+                existing_config::mark_founded(&paths, context);
                 report.print_ready(service.pid()).await.map(|()| 0)
             }
         }
@@ -103,6 +108,7 @@ async fn in_foreground(report: &InitReport<'_>, paths: &DaemonPaths) -> Result<u
         let mut service =
             StartingDaemon::start(DaemonRole::Server, run_mode, paths, context).await?;
         service.wait_until_ready(report.args.setup.wait).await?;
+        existing_config::mark_founded(paths, context);
         report.print_ready(None).await
     };
     tokio::select! {

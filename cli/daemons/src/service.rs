@@ -335,6 +335,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_unit_and_the_packages_create_the_marker_that_the_server_reads() {
+        let config = mintmark_client::installation::Installation::new(None)
+            .server_paths()
+            .config;
+        let marker = ca_server::app::founding_marker::marker_file(&config);
+        for script in [
+            unit_text(DaemonRole::Server),
+            include_str!("../../../deploy/deb/postinst"),
+            include_str!("../../../deploy/rpm/mintmark.spec"),
+        ] {
+            assert!(script.contains(&format!("touch {}", marker.display())));
+        }
+    }
+
+    #[test]
     fn a_program_that_systemd_does_not_find_is_named_with_the_command_that_installs_it() {
         let said = check_program().unwrap_err().to_string();
         assert!(

@@ -7,6 +7,8 @@ kind: ConfigMap
 metadata:
   name: {{ include "mintmark.cluster" . }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
+  # Like the volumes, it outlives the release. Otherwise, a reinstalled first server without its volume would create a second CA.
+  annotations: {helm.sh/resource-policy: keep}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -6,7 +6,8 @@ use crate::dev_cluster::existing_cluster::ExistingDevCluster;
 
 /// Findings that are only relevant in production. If another server joined a development cluster, it would have to be
 /// running every time the cluster restarts.
-const PRODUCTION_FINDING_IDS: [&str; 5] = ["address", "backup", "clock", "kek", "servers"];
+const PRODUCTION_FINDING_IDS: [&str; 6] =
+    ["address", "backup", "clock", "founding", "kek", "servers"];
 
 /// Returns the finding for a development cluster that is stopped.
 pub fn stopped_cluster_finding(dev_cluster: &ExistingDevCluster) -> Finding {

@@ -2,12 +2,14 @@
 
 use std::path::Path;
 
+use ca_server::app::founding_marker::{is_unprotected, marker_file, refuse_second_founding};
 use ca_server::app::was_admitted;
 use ca_server::config::Config;
 use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::DaemonPaths;
 use mintmark_client::notice::print_note;
+use mintmark_runtime::disk::MODE_PUBLIC;
 
 use super::answers::join;
 use super::args::InitArgs;
@@ -55,6 +57,22 @@ pub fn reconcile_existing_config(
         }
     }
     Ok(has_changed)
+}
+
+/// Fails if the server has lost its data. The server checks this too, but reports it only in its log.
+pub fn check_not_founded(paths: &DaemonPaths, context: &Context) -> Result<(), Failure> {
+    let config = load(&paths.config, context)?;
+    refuse_second_founding(&*context.host.disk, &config)
+        .map_err(|error| Failure::from_daemon_error("MM-3016", &error).with_exit(Exit::Conflict))
+}
+
+/// Creates the founding marker of a running server that could not do so itself.
+pub fn mark_founded(paths: &DaemonPaths, context: &Context) {
+    let disk = &*context.host.disk;
+    if load(&paths.config, context).is_ok_and(|config| is_unprotected(disk, &config)) {
+        // After a failure, the final report lists the missing marker.
+        let _ = disk.write_atomic(&marker_file(&paths.config), b"", MODE_PUBLIC);
+    }
 }
 
 /// Warns about flags that take effect only when the file is first written.

@@ -32,6 +32,12 @@
          if _mintmark_members else ['init', '--servers', '1', '--token-ttl', '1s'] }}
   when: not _mintmark_joined
 
+# The systemd unit creates this marker too, but a host that was installed from an archive keeps its first unit.
+- name: Keep the server from creating a second CA after a lost disk
+  ansible.builtin.command:
+    cmd: touch {{ _mintmark_config_file }}.founded
+    creates: "{{ _mintmark_config_file }}.founded"
+
 - name: Restart the server
   ansible.builtin.include_tasks: restart.yml
   when: _mintmark_joined and _mintmark_outdated
