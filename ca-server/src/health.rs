@@ -15,7 +15,7 @@ use mintmark_fanout::PushStreams;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Trouble};
 use mintmark_runtime::host::Host;
-use mintmark_runtime::job_failures::JobFailures;
+use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::SealStatus;
 use tokio::time::Instant;
@@ -72,13 +72,30 @@ impl HealthReporter {
         let sinks = self.audit.sink_problems().into_iter();
         let sinks = sinks.map(|what| (AUDIT_SINK, what));
         let jobs = self.job_failures.list().into_iter();
-        let all = sinks.chain(jobs.map(|(job, what)| (job.id(), what)));
+        // The conflict comes first, because a long report is truncated.
+        let conflict =
+            describe_log_conflict(&self.consensus).map(|what| (ServerJob::LostCommits.id(), what));
+        let all = conflict
+            .into_iter()
+            .chain(sinks)
+            .chain(jobs.map(|(job, what)| (job.id(), what)));
         all.map(|(id, what)| Trouble {
             id: id.to_owned(),
             what,
         })
         .collect()
     }
+}
+
+fn describe_log_conflict(consensus: &Consensus) -> Option<String> {
+    let conflict = consensus.log_conflict()?;
+    let [member, leader] = [conflict.member, conflict.leader].map(|node| {
+        let name = consensus.read(|state| state.server(node).map(|server| server.name.clone()));
+        format!("{} (node {node})", name.as_deref().unwrap_or("a server"))
+    });
+    Some(format!(
+        "{member} holds committed changes that its leader {leader} lacks"
+    ))
 }
 
 /// The last measurement of the audit log's growth.

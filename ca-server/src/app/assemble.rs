@@ -263,8 +263,8 @@ fn start_cluster_jobs(
 fn start_monitoring(server: &Components, config: &Config, tasks: &Tasks) {
     let consensus = || server.consensus.clone();
     let stop = || server.serving.cancellation_token();
-    let other_epochs = server.other_epochs.clone();
-    let job = watch_for_other_epochs(server.host.clone(), consensus(), other_epochs, stop());
+    let (epochs, failures) = (server.other_epochs.clone(), server.job_failures.clone());
+    let job = watch_for_other_epochs(server.host.clone(), consensus(), epochs, failures, stop());
     tasks.spawn("other epochs", job);
     let gauges = GaugeSampler {
         host: server.host.clone(),

@@ -208,7 +208,23 @@ pub async fn fetch_epoch_and_log_key(
     Ok((believed.position.0, believed.log_vkey))
 }
 
+/// Fetches the ID of the cluster that a server claims to belong to. The claim is not authenticated.
+pub(super) async fn fetch_claimed_cluster_id(host: &Host, target: &JoinTarget) -> Option<[u8; 16]> {
+    let (answer, _) = fetch_statement(host, target).await.ok()?;
+    let statement = Statement::decode(answer.statement.as_slice()).ok()?;
+    statement.cluster_id.try_into().ok()
+}
+
 async fn believed(host: &Host, target: &JoinTarget) -> Result<VerifiedStatement, JoinError> {
+    let (answer, nonce) = fetch_statement(host, target).await?;
+    believe(target, &answer, &nonce, host.clock.now())
+}
+
+/// Returns a server's unverified statement, and the nonce that it must contain.
+async fn fetch_statement(
+    host: &Host,
+    target: &JoinTarget,
+) -> Result<(GetStatementResponse, [u8; 32]), JoinError> {
     let tls = unverified_client_config(Arc::clone(&host.clock))?;
     let mut client = AgentClient::new(connection(host, target, tls));
     let nonce = draw_bytes::<32>(&*host.entropy);
@@ -218,7 +234,7 @@ async fn believed(host: &Host, target: &JoinTarget) -> Result<VerifiedStatement,
     };
     let answer =
         request_within(target, "the statement request", client.get_statement(asked)).await?;
-    believe(target, &answer, &nonce, host.clock.now())
+    Ok((answer, nonce))
 }
 
 /// Verifies a statement's signature, nonce, trust domain and age.

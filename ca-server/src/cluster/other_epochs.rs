@@ -1,11 +1,11 @@
-//! Detects servers of this cluster that are running in a different epoch.
+//! Detects servers of this cluster that are running in a different epoch, and other clusters at members' addresses.
 //!
 //! When a cluster is restored, or recovered from a minority of its servers, it starts a new epoch with a single server
 //! (`restore`). If servers from the previous epoch come back online, both groups issue the same identities and neither
 //! sees the other's revocations.
 //!
-//! Only a fresh statement signed by the trust-domain key is accepted as evidence, so a third party cannot cause a false
-//! alarm. The job only reports the split; an operator must resolve it.
+//! Only a fresh statement signed by the trust-domain key is accepted as evidence of a split, so a third party cannot
+//! cause a false alarm. Another cluster cannot be authenticated. The job only reports; an operator must resolve both.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::cluster::v1::OtherPart;
 use mintmark_runtime::host::Host;
+use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use mintmark_runtime::network::Address;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::authority::statement::trust_domain_pin;
@@ -35,6 +36,7 @@ pub async fn watch_for_other_epochs(
     host: Host,
     consensus: Consensus,
     other_epochs: OtherEpochs,
+    failures: JobFailures,
     stop: CancellationToken,
 ) {
     let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
@@ -43,7 +45,17 @@ pub async fn watch_for_other_epochs(
         let answering = consensus.reachable_members();
         let asked = consensus.read(|state| EpochSearch::of(state, &answering));
         let Some(search) = asked else { continue };
-        let found = search.run(&host).await;
+        let (found, foreign) =
+            futures_util::future::join(search.run(&host), search.find_other_clusters(&host)).await;
+        if foreign.is_empty() {
+            failures.clear_failure(ServerJob::OtherCluster);
+        } else {
+            let what = format!(
+                "a different cluster responds at the address of {}",
+                foreign.join(", ")
+            );
+            failures.record_failure(ServerJob::OtherCluster, what);
+        }
         // Require two consecutive observations, because a server that has just started may briefly be unaware of a new
         // epoch.
         let (certain, new): (Vec<_>, Vec<_>) =
@@ -89,8 +101,11 @@ struct EpochSearch {
     log_key: String,
     pin: TrustDomainKeyPin,
     trust_domain: TrustDomain,
-    /// Names and API addresses.
-    servers: Vec<(String, String)>,
+    cluster_id: [u8; 16],
+    /// Names and API addresses of the unreachable members.
+    silent: Vec<(String, String)>,
+    /// The same for the servers of the previous epoch, whose addresses may have been reused.
+    former: Vec<(String, String)>,
 }
 
 impl EpochSearch {
@@ -110,29 +125,53 @@ impl EpochSearch {
             log_key: state.log_verifier()?.to_string(),
             pin: trust_domain_pin(&state.trust_domain_key()?.certificate).ok()?,
             trust_domain: state.trust_domain()?.clone(),
-            servers: silent.chain(former).collect(),
+            cluster_id: state.cluster_id()?,
+            silent: silent.collect(),
+            former: former.collect(),
         })
     }
 
-    async fn run(&self, host: &Host) -> Vec<OtherPart> {
-        let asked = self.servers.iter().map(async |(name, address)| {
-            let target = JoinTarget {
-                address: Address::parse(address).ok()?,
-                pin: self.pin,
-                trust_domain: self.trust_domain.clone(),
-            };
-            let answer =
-                tokio::time::timeout(PROBE_TIMEOUT, join::fetch_epoch_and_log_key(host, &target))
+    fn target(&self, address: &str) -> Option<JoinTarget> {
+        Some(JoinTarget {
+            address: Address::parse(address).ok()?,
+            pin: self.pin,
+            trust_domain: self.trust_domain.clone(),
+        })
+    }
+
+    /// Compares cluster IDs instead of pins, because this server may have missed a replacement of the trust-domain key.
+    async fn find_other_clusters(&self, host: &Host) -> Vec<String> {
+        let asked = self.silent.iter().map(async |(name, address)| {
+            let target = self.target(address)?;
+            let claimed =
+                tokio::time::timeout(PROBE_TIMEOUT, join::fetch_claimed_cluster_id(host, &target))
                     .await;
-            let (epoch, log_key) = answer.ok()?.ok()?;
-            // Two servers that were recovered separately have the same epoch number but different logs.
-            let is_other = epoch != self.epoch || log_key != self.log_key;
-            is_other.then(|| OtherPart {
-                name: name.clone(),
-                api_address: address.clone(),
-                epoch,
-            })
+            (claimed.ok()?? != self.cluster_id).then(|| format!("{name} ({address})"))
         });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn run(&self, host: &Host) -> Vec<OtherPart> {
+        let asked = self
+            .silent
+            .iter()
+            .chain(&self.former)
+            .map(async |(name, address)| {
+                let target = self.target(address)?;
+                let answer = tokio::time::timeout(
+                    PROBE_TIMEOUT,
+                    join::fetch_epoch_and_log_key(host, &target),
+                )
+                .await;
+                let (epoch, log_key) = answer.ok()?.ok()?;
+                // Two servers that were recovered separately have the same epoch number but different logs.
+                let is_other = epoch != self.epoch || log_key != self.log_key;
+                is_other.then(|| OtherPart {
+                    name: name.clone(),
+                    api_address: address.clone(),
+                    epoch,
+                })
+            });
         join_all(asked).await.into_iter().flatten().collect()
     }
 }

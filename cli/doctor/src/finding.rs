@@ -12,9 +12,11 @@ use mintmark_client::failure::{Exit, Failure};
 use serde::Serialize;
 
 /// Findings that are the same on every server of a cluster.
-const CLUSTER_FINDING_IDS: [&str; 21] = [
+const CLUSTER_FINDING_IDS: [&str; 23] = [
     "emergency",
     "split",
+    "lost-commits",
+    "other-cluster",
     "compromise",
     "pins",
     "quorum",

@@ -32,6 +32,10 @@ pub enum ServerJob {
     KubernetesWatch,
     /// Writing the trust bundle to a connected Kubernetes cluster.
     KubernetesCluster,
+    /// A different cluster responds at a member's address.
+    OtherCluster,
+    /// A member holds committed changes that its leader lacks.
+    LostCommits,
 }
 
 impl ServerJob {
@@ -50,6 +54,8 @@ impl ServerJob {
             Self::AgentPruning => "agent-pruning",
             Self::KubernetesWatch => "kubernetes-watch",
             Self::KubernetesCluster => "kubernetes-cluster",
+            Self::OtherCluster => "other-cluster",
+            Self::LostCommits => "lost-commits",
         }
     }
 }

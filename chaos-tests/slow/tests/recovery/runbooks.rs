@@ -167,6 +167,20 @@ impl Operator {
             .unwrap()
     }
 
+    /// Waits until `doctor` on this server has a finding, and returns its advice.
+    fn advice(&self, id: &str, server: &str) -> String {
+        let doctor = self.meant(
+            "mintmark doctor --config /etc/mintmark/server.toml -o json",
+            server,
+        );
+        wait::wait_until(id, WAIT_MAX, || {
+            let findings: Vec<Value> =
+                serde_json::from_slice(&self.shell(&doctor, server).stdout).ok()?;
+            let found = findings.iter().find(|one| one["id"] == id)?;
+            Some(found["fix"].as_str()?.to_owned())
+        })
+    }
+
     /// Waits until so many members vote, all of them answer, and the workload is served.
     fn ends_well(&mut self, server: &str, voters: usize) {
         wait::wait_until("all members answer", WAIT_MAX, || {
@@ -212,6 +226,94 @@ fn a_lost_disk_is_replaced() {
     std::fs::remove_dir_all(operator.path("data", "server-3")).unwrap();
     operator.follow("lost-disk.md");
     operator.ends_well("server-1", 3);
+}
+
+#[test]
+fn a_first_server_that_lost_its_disk_creates_no_second_ca_unnoticed() {
+    const FIRST: &str = "server-1";
+    const RUN: &str = "timeout 30 mintmark server run --config /etc/mintmark/server.toml";
+    const INIT: &str = "timeout 30 mintmark init --foreground --dir server-1";
+    let refuses = |operator: &Operator, line: &str| {
+        let output = operator.shell(&operator.meant(line, FIRST), FIRST);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && said.contains("MM-1015"),
+            "{line}: {said}"
+        );
+    };
+    let mut operator = Operator::new();
+    operator.stops(FIRST);
+    operator.types("rm -r /var/lib/mintmark/data/raft", FIRST);
+    refuses(&operator, RUN);
+    operator.types("mv /var/lib/mintmark/data unmounted", FIRST);
+    refuses(&operator, RUN);
+    refuses(&operator, INIT);
+    assert_eq!(operator.advice("running", FIRST), "mintmark help MM-1015");
+
+    // A configuration that `init` did not generate has no marker until the operator adds one.
+    operator.types("sed -i '/^#/d' /etc/mintmark/server.toml", FIRST);
+    operator.starts(FIRST);
+    for server in ["server-2", "server-3"] {
+        assert!(
+            operator
+                .advice("other-cluster", server)
+                .contains("lost-disk")
+        );
+    }
+    let mark = operator.advice("founding", FIRST);
+    operator.types(&mark, FIRST);
+    operator.stops(FIRST);
+    operator.types("rm -r /var/lib/mintmark/data", FIRST);
+    refuses(&operator, RUN);
+
+    for line in lines("lost-disk.md") {
+        let server = if line.machines == [3] {
+            FIRST
+        } else {
+            "server-2"
+        };
+        operator.does(&line.text.replace("remove 3", "remove 1"), server);
+    }
+    operator.ends_well("server-2", 3);
+}
+
+#[test]
+fn the_only_copy_of_a_change_survives_a_reverted_leader() {
+    let mut operator = Operator::new();
+    // A leader remembers what its followers acknowledged, so the follower has to be the one with the good copy.
+    while operator.cluster.wait_for_leader(&SERVERS) != "server-1" {
+        let leader = operator.cluster.wait_for_leader(&SERVERS);
+        operator.does("systemctl restart mintmark-server", &leader);
+    }
+    operator.stops("server-3");
+    let pid = operator.cluster.pid("server-1");
+    let copy = format!("kill -STOP {pid}; cp -a /var/lib/mintmark/data copy; kill -CONT {pid}");
+    operator.types(&copy, "server-1");
+    let entry = operator.cluster.create_own_entry(Some("server-2")).unwrap();
+    operator.cluster.append_log_entry(Some("server-2"));
+    operator.stops("server-2");
+    operator.stops("server-1");
+    operator.types(
+        "rm -r /var/lib/mintmark/data; mv copy /var/lib/mintmark/data",
+        "server-1",
+    );
+    operator.starts("server-1");
+    operator.starts("server-3");
+    let mint = "mintmark jwt mint --spiffe-id spiffe://site.test/web --audience test";
+    operator.types(mint, "server-1");
+    operator.starts("server-2");
+    for server in SERVERS {
+        assert!(
+            operator
+                .advice("lost-commits", server)
+                .contains("reverted-disk")
+        );
+    }
+    assert!(!operator.shell(mint, "server-1").status.success());
+    operator.follow("reverted-disk.md");
+    operator.follow("split-cluster.md");
+    operator.ends_well("server-2", 3);
+    operator.types(&format!("mintmark entry show {entry}"), "server-2");
 }
 
 #[test]

@@ -49,6 +49,7 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
     let troubles = health.troubles.iter();
     let troubles = troubles.filter(|trouble| !is_own || trouble.id != "backup");
     let troubles = troubles.filter(|trouble| IssuanceBlocker::from_trouble(trouble).is_none());
+    let troubles = troubles.filter(|trouble| !super::notices::is_cluster_wide(trouble));
     let mut found: Vec<Finding> = troubles.map(failed_job_finding).collect();
     found.extend(check_disk_space(
         health.disk_free_bytes,

@@ -1,12 +1,17 @@
-//! Pure checks of the problems that a server's jobs report: a split cluster and failed backups.
+//! Pure checks of the problems that a server's jobs report: a split cluster, lost commits and failed backups.
 
-use mintmark_proto::mintmark::cluster::v1::{OtherPart, Status};
+use mintmark_proto::mintmark::cluster::v1::{OtherPart, Status, Trouble};
+use mintmark_runtime::job_failures::ServerJob;
 
 use crate::finding::{Finding, Severity};
 
 /// Findings whose advice would make a split cluster worse.
 const MISLEADING_DURING_SPLIT: [&str; 2] = ["quorum", "servers"];
 const RUNBOOK: &str = "docs/runbooks/split-cluster.md";
+const LOST_DISK_RUNBOOK: &str = "docs/runbooks/lost-disk.md";
+const REVERTED_DISK_RUNBOOK: &str = "docs/runbooks/reverted-disk.md";
+/// Findings that are symptoms of lost commits, and whose advice does not help.
+const CAUSED_BY_LOST_COMMITS: [&str; 4] = ["quorum", "issuance", "states", "replication"];
 
 /// Adds these findings to `findings`. `stop_command` stops the server that was queried.
 pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_command: &str) {
@@ -14,6 +19,8 @@ pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_co
         findings.retain(|finding| !MISLEADING_DURING_SPLIT.contains(&finding.id));
         findings.push(split(part, status, stop_command));
     }
+    add_other_cluster(findings, status);
+    add_lost_commits(findings, status);
     findings.extend(unconfirmed(status));
     if !status.backup_problem.is_empty() {
         let what = format!(
@@ -27,6 +34,50 @@ pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_co
                 .fix("make that directory writable for the server, or free space in it: the server retries every minute. Or set `backup.dir` to another directory, and restart the server"),
         );
     }
+}
+
+/// Returns true for a problem that is reported once, however many servers have noticed it.
+pub(crate) fn is_cluster_wide(trouble: &Trouble) -> bool {
+    [ServerJob::OtherCluster, ServerJob::LostCommits]
+        .iter()
+        .any(|job| job.id() == trouble.id)
+}
+
+fn reported_by_any_member(status: &Status, job: ServerJob) -> Option<&str> {
+    let reachable = status.members.iter().filter(|member| !member.silent);
+    let reports = reachable.filter_map(|member| member.health.as_ref());
+    let trouble = reports
+        .flat_map(|health| &health.troubles)
+        .find(|trouble| trouble.id == job.id())?;
+    Some(&trouble.what)
+}
+
+fn add_other_cluster(findings: &mut Vec<Finding>, status: &Status) {
+    let silent = status.members.iter().filter(|member| member.silent).count();
+    let Some(what) = reported_by_any_member(status, ServerJob::OtherCluster) else {
+        return;
+    };
+    // The warning would only advise starting the server that has to be stopped.
+    if silent == 1 {
+        findings.retain(|one| one.id != "quorum" || one.severity != Severity::Warning);
+    }
+    findings.push(
+        Finding::new("other-cluster", Severity::Critical, what)
+            .with_reason("if that server lost its disk and created a second CA, its clients get SVIDs that no one else trusts")
+            .fix(format!("check that the address leads to the right machine; if so, stop that server and follow {LOST_DISK_RUNBOOK}")),
+    );
+}
+
+fn add_lost_commits(findings: &mut Vec<Finding>, status: &Status) {
+    let Some(what) = reported_by_any_member(status, ServerJob::LostCommits) else {
+        return;
+    };
+    findings.retain(|one| !CAUSED_BY_LOST_COMMITS.contains(&one.id));
+    findings.push(
+        Finding::new("lost-commits", Severity::Critical, what)
+            .with_reason("a server's disk was reverted, which may have undone bans and deletions, so issuance and changes are suspended")
+            .fix(format!("do not delete any server's data; follow {REVERTED_DISK_RUNBOOK}. If no disk was reverted, the server that claims these changes is faulty or compromised: stop or disconnect it, and the others resume")),
+    );
 }
 
 /// Reports critical actions that were performed without prior approval and have not yet been confirmed.
