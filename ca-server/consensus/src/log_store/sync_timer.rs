@@ -31,8 +31,16 @@ impl SyncTimer {
         let mut measurements = self.lock();
         measurements.count = measurements.count.saturating_add(1);
         measurements.running_since = None;
-        measurements.finished_at = Some(Instant::now());
-        measurements.average = Some(smooth(measurements.average, started.elapsed()));
+        let previous = measurements.finished_at.replace(Instant::now());
+        let was_idle = previous.is_some_and(|at| started.duration_since(at) >= RECENT);
+        let sample = started.elapsed();
+        let average = smooth(measurements.average, sample);
+        // An idle log takes hours to average out a stall, and would be reported as slow for that long.
+        measurements.average = Some(if was_idle {
+            average.min(sample)
+        } else {
+            average
+        });
         result
     }
 
@@ -66,5 +74,21 @@ impl SyncTimer {
 
     fn lock(&self) -> MutexGuard<'_, Measurements> {
         self.0.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fast_write_after_an_idle_period_replaces_an_old_stall() {
+        let (timer, fast) = (SyncTimer::default(), Duration::from_millis(2));
+        timer.time(sleep(Duration::from_secs(20))).await;
+        sleep(RECENT).await;
+        timer.time(sleep(fast)).await;
+        assert_eq!(timer.average(), Some(fast));
     }
 }
