@@ -54,6 +54,9 @@ impl SvidIssuer {
     /// Returns the reason why this server cannot commit an intent and then sign it.
     fn commit_blocker(&self) -> Option<IssuanceBlocker> {
         let consensus = &self.consensus;
+        if consensus.log_conflict().is_some() {
+            return Some(IssuanceBlocker::LostCommits);
+        }
         if consensus.is_disk_stalled() {
             return Some(IssuanceBlocker::DiskStalled);
         }
