@@ -353,6 +353,7 @@ async fn replacing_the_root_never_breaks_proxies_that_renew_at_half_life() {
     let replace = ReplaceAuthorities {
         kinds: vec![AuthorityKind::X509.into()],
         keep_old: false,
+        deadline_seconds: 0,
     };
     server
         .apply(command::Body::ReplaceAuthorities(replace))

@@ -16,6 +16,7 @@ pub(crate) mod jwt_keys;
 pub(crate) mod lost_authorities;
 pub(crate) mod offline;
 pub(crate) mod replacement;
+mod skipped_parties;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -421,7 +422,10 @@ impl State {
         check_revocable(&authority)?;
         let before = authority_state_name(&authority);
         authority.state = AuthorityState::Revoked.into();
+        // The revocation may end the replacement.
+        let skipped = self.skipped_at_revocation(&authority, context.now);
         self.end_authority(context, authority, "authority.revoke", before);
+        self.record_skipped(context, &body.authority_id, "revocation", &skipped);
         Ok(CommandResult::default())
     }
 

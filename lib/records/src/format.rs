@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, Server};
 pub const FORMAT_FIRST: u32 = 1;
 
 /// The newest format that this build supports. `docs/upgrading.md` describes what each format adds.
-pub const FORMAT_NEWEST: u32 = 7;
+pub const FORMAT_NEWEST: u32 = 8;
 
 /// First format in which an expired parent or alias no longer authorizes anything.
 pub const FORMAT_PARENT_EXPIRY: u32 = 2;
@@ -62,6 +62,10 @@ pub const FORMAT_KEK_MIGRATION: u32 = 7;
 /// The first format in which an incident's notification duties remain open, and can still be completed, after the
 /// incident is closed.
 pub const FORMAT_DUTIES_AFTER_CLOSING: u32 = 7;
+
+/// First format in which a rotation stores its deadline, can skip parties without tainting the active authority, and
+/// lists all skipped parties in the audit log.
+pub const FORMAT_ROTATION_DEADLINES: u32 = 8;
 
 /// Returns the earliest format that supports all the fields set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {

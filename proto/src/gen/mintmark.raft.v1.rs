@@ -1154,6 +1154,9 @@ pub struct ReplaceAuthorities {
     pub kinds: ::prost::alloc::vec::Vec<i32>,
     #[prost(bool, tag = "2")]
     pub keep_old: bool,
+    /// Since format 8: as in Replacement. If set, it also updates and resumes an otherwise identical replacement.
+    #[prost(uint64, tag = "3")]
+    pub deadline_seconds: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ControlReplacement {

@@ -372,6 +372,9 @@ pub struct Replacement {
     pub ended_at_ms: i64,
     #[prost(bool, tag = "6")]
     pub aborted: bool,
+    /// since format 8: how long each step waits for agents and servers; 0: the default
+    #[prost(uint64, tag = "7")]
+    pub deadline_seconds: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Server {

@@ -105,7 +105,9 @@ impl State {
 
         let before = authority_state_name(&authority);
         let previous = self.authorities.active(authority.kind()).cloned();
+        let mut skipped = Vec::new();
         if let Some(mut previous) = previous.clone() {
+            skipped = self.skipped_at_activation(&previous, &missing, context.now);
             previous.state = AuthorityState::Old.into();
             self.authorities.put(previous);
         }
@@ -125,6 +127,7 @@ impl State {
                 "active",
                 "",
             );
+            self.record_skipped(context, &previous.id, "activation", &skipped);
         }
         let missing = missing.into_iter().take(MISSING_NAMES_MAX).collect();
         Ok(CommandResult {
@@ -163,7 +166,11 @@ impl State {
             }
             Ground::Deadline
                 if self.activation_is_forced(kind, context.now)
-                    || self.may_skip_acks_after_server_removal(kind, missing) =>
+                    || self.may_skip_acks_after_server_removal(kind, missing)
+                    || self
+                        .authorities
+                        .active(kind)
+                        .is_some_and(|active| self.may_skip_parties(active)) =>
             {
                 Ok(())
             }

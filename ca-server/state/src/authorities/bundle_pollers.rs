@@ -81,6 +81,19 @@ impl State {
         }
     }
 
+    /// Returns when the latest compromise of a server was recorded. Formats before 7 do not record it.
+    #[must_use]
+    pub fn last_compromise_time(&self) -> Option<Timestamp> {
+        let at_ms = self.pollers.0.compromised_before_ms;
+        (at_ms != 0).then(|| Timestamp::from_unix_millis(at_ms))
+    }
+
+    /// Returns true if a compromised server may have held this authority's key.
+    #[must_use]
+    pub fn is_authority_compromised(&self, authority: &Authority) -> bool {
+        authority.prepared_at_ms < self.pollers.0.compromised_before_ms
+    }
+
     /// Returns the clients that fetched this cluster's bundle in the last day. A restore restarts that period, because
     /// the polls since the backup are lost.
     pub fn bundle_pollers(&self, now: Timestamp) -> impl Iterator<Item = &BundlePoller> {
@@ -113,7 +126,7 @@ impl State {
         let (has_partners, is_compromised) = match self.format_version() >= FORMAT_GUARDS {
             true => (
                 self.bundle_pollers(now).next().is_some(),
-                active.prepared_at_ms < self.pollers.0.compromised_before_ms,
+                self.is_authority_compromised(active),
             ),
             // Older formats record neither pollers nor compromises, so infer them: most federations are mutual, and the
             // trust-domain key is replaced after a compromise.

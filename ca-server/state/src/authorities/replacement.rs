@@ -17,7 +17,7 @@ use mintmark_proto::mintmark::state::v1::{
 use crate::State;
 use crate::authorities::{authority_kind_name, is_pending_or_in_bundle};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::format::FORMAT_AUTHORITY_REPLACEMENT;
+use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_ROTATION_DEADLINES};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 /// The kinds of authorities that are rotated automatically.
@@ -52,15 +52,28 @@ impl State {
                 "there are no authorities of this kind to replace",
             ));
         }
-        if let Some(running) = self.running_replacement() {
-            return Err(CommandRefusal::replacement_runs(
-                replaced_kind_names(running).replace(" and ", ","),
-            ));
+        let has_deadline = body.deadline_seconds != 0;
+        if has_deadline {
+            self.check_format(FORMAT_ROTATION_DEADLINES)?;
         }
+        let kinds: Vec<i32> = kinds.into_iter().map(i32::from).collect();
+        let started_at_ms = match self.running_replacement() {
+            None => self.authorities.time_after_last_prepared_ms(context.now),
+            Some(running)
+                if has_deadline && running.kinds == kinds && running.keep_old == body.keep_old =>
+            {
+                running.started_at_ms
+            }
+            Some(running) => {
+                let kinds = replaced_kind_names(running).replace(" and ", ",");
+                return Err(CommandRefusal::replacement_runs(kinds));
+            }
+        };
         let replacement = Replacement {
-            kinds: kinds.into_iter().map(i32::from).collect(),
-            started_at_ms: self.authorities.time_after_last_prepared_ms(context.now),
+            kinds,
+            started_at_ms,
             keep_old: body.keep_old,
+            deadline_seconds: body.deadline_seconds,
             ..Replacement::default()
         };
         let leaf = replacement_leaf(context, "replacement.start", &replacement);

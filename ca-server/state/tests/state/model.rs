@@ -628,6 +628,7 @@ impl World {
             Action::Replace { kind, keep_old } => Body::ReplaceAuthorities(ReplaceAuthorities {
                 kinds: vec![i32::from(kind)],
                 keep_old,
+                deadline_seconds: 0,
             }),
             Action::Control { order } => Body::ControlReplacement(ControlReplacement {
                 order: i32::from(order),

@@ -53,6 +53,7 @@ fn rotate(cluster: &mut TestCluster) {
     let body = ReplaceAuthorities {
         kinds: vec![X509.into()],
         keep_old: false,
+        deadline_seconds: 0,
     };
     cluster.accept(local_actor(), Body::ReplaceAuthorities(body));
     publish_successor(cluster);
@@ -109,6 +110,7 @@ fn the_expected_end_of_a_rotation_includes_the_wait_from_the_start() {
     let body = ReplaceAuthorities {
         kinds: vec![X509.into()],
         keep_old: false,
+        deadline_seconds: 0,
     };
     cluster.accept(local_actor(), Body::ReplaceAuthorities(body));
     let progress = replacement_progress(&cluster.state, cluster.timestamp());

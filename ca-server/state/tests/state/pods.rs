@@ -149,7 +149,11 @@ fn due(cluster: &TestCluster) -> Vec<RotationStep> {
 /// Replaces the active authority by this one, and checks that it waits for the files of pods first.
 fn replace_after_waiting(cluster: &mut TestCluster, id: &str, key: usize, keep_old: bool) {
     let kinds = vec![AuthorityKind::X509.into()];
-    let replace = ReplaceAuthorities { kinds, keep_old };
+    let replace = ReplaceAuthorities {
+        kinds,
+        keep_old,
+        deadline_seconds: 0,
+    };
     cluster.accept(local_actor(), Body::ReplaceAuthorities(replace));
     let prepare = cluster.prepare(id, AuthorityKind::X509, key);
     cluster.accept(server_actor(1), prepare);

@@ -32,6 +32,7 @@ fn replace(kinds: &[AuthorityKind], keep_old: bool) -> Body {
     Body::ReplaceAuthorities(ReplaceAuthorities {
         kinds: kinds.iter().map(|kind| (*kind).into()).collect(),
         keep_old,
+        deadline_seconds: 0,
     })
 }
 

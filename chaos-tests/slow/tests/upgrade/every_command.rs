@@ -200,6 +200,8 @@ fn every_command_is_sent_beside_release_0_4_and_then_rolled_back() {
     };
     let kept_out = send_every_command_and_roll_back(old);
     assert!(!kept_out.contains("revoke_join_token"), "{kept_out:?}");
+    let deadline = "replace_authorities.deadline_seconds";
+    assert!(kept_out.contains(deadline), "{kept_out:?}");
 }
 
 #[test]

@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 /// The keys of `input.before` and `input.after`, apart from the cluster's settings.
 const OBJECT_FIELDS: &str = "\
     admin allow_exposed_key approvals audience authorities basis bundle_sha256 certificate_sha256 chain \
-    chosen_token_sha256 claims class_name cluster_domain compromised delay_seconds demands_authenticators denials \
+    chosen_token_sha256 claims class_name cluster_domain compromised deadline_seconds delay_seconds \
+    demands_authenticators denials \
     denials_sha256 disable_x509_svid_prefetch dns_names dns_suffixes downstream ek_sha256 endpoint_id entry_id \
     entry_ids evicts expires_at federates_with forbids_emergencies grace_seconds hint id identities imported_from \
     jwt_svid_include_jti jwt_svid_ttl_seconds keep_old key_sha256 keys_sha256 kind kinds label life_seconds \

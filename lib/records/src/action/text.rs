@@ -464,10 +464,16 @@ pub(super) fn import_authority(body: &ImportAuthority) -> Vec<String> {
 
 pub(super) fn replace_authorities(body: &ReplaceAuthorities) -> Vec<String> {
     let what = kinds(body.kinds());
-    vec![match body.keep_old {
+    let mut lines = vec![match body.keep_old {
         false => format!("replace {what} with everything that they signed"),
         true => format!("replace {what}, and let what they signed expire"),
-    }]
+    }];
+    if let seconds @ 1.. = body.deadline_seconds {
+        lines.push(format!(
+            "skip agents and servers that delay a step by {seconds} s"
+        ));
+    }
+    lines
 }
 
 pub(super) fn control_replacement(body: &ControlReplacement) -> Option<Vec<String>> {

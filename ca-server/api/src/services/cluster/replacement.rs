@@ -72,6 +72,7 @@ pub async fn start_replacement(
             .map(i32::from)
             .collect(),
         keep_old: replacement_request.keep_old,
+        deadline_seconds: 0,
     });
     guard.propose(proposer, body, idempotency_key).await?;
     Ok(true)

@@ -11,7 +11,7 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::FORMAT_AUTHORITY_REPLACEMENT;
+use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_ROTATION_DEADLINES};
 use crate::core::refusals::Decision;
 use crate::{State, authority_kind_name};
 
@@ -20,7 +20,10 @@ impl ReplicatedCommand for ReplaceAuthorities {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_AUTHORITY_REPLACEMENT,
+            min_format: match self.deadline_seconds {
+                0 => FORMAT_AUTHORITY_REPLACEMENT,
+                _ => FORMAT_ROTATION_DEADLINES,
+            },
             senders: vec![Sender::Server, Sender::FormerlyAdmin],
             permission: Needs::NoRole,
             review: Review::Required(self),
@@ -45,7 +48,8 @@ impl ReviewedCommand for ReplaceAuthorities {
     fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
         let fields = Fields::default()
             .list("kinds", self.kinds().map(authority_kind_name))
-            .flag("keep_old", self.keep_old);
+            .flag("keep_old", self.keep_old)
+            .number("deadline_seconds", self.deadline_seconds);
         vec![created("replacement.start", "", fields)]
     }
 }

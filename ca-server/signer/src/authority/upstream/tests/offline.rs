@@ -42,6 +42,7 @@ impl Server {
         let body = ReplaceAuthorities {
             kinds: vec![X509.into()],
             keep_old: true,
+            deadline_seconds: 0,
         };
         self.test.apply(Body::ReplaceAuthorities(body)).await;
     }
