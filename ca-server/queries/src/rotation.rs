@@ -311,11 +311,18 @@ fn plan_prepared(
     let all = issuing
         .into_iter()
         .all(|server| next.proven_by.contains(&server.node_id));
-    (all || has_waited(next, now)).then_some(RotationStep::Publish { id })
+    (all || has_waited(state, next, now)).then_some(RotationStep::Publish { id })
 }
 
-fn has_waited(next: &Authority, now: Timestamp) -> bool {
-    now.since(Timestamp::from_unix_millis(next.prepared_at_ms)) >= KEY_POSSESSION_PROOF_WAIT
+/// Returns when a prepared authority is published without the missing proofs. With a short CA TTL, the full wait would
+/// outlast the active authority.
+pub(crate) fn proof_deadline(state: &State, prepared: Timestamp) -> Timestamp {
+    let ca_ttl = Duration::from_secs(state.settings().map_or(0, |one| one.ca_ttl_seconds));
+    prepared.saturating_add(KEY_POSSESSION_PROOF_WAIT.min(ca_ttl / 6))
+}
+
+fn has_waited(state: &State, next: &Authority, now: Timestamp) -> bool {
+    proof_deadline(state, Timestamp::from_unix_millis(next.prepared_at_ms)) <= now
 }
 
 fn plan_published(
@@ -371,7 +378,7 @@ fn plan_published(
     // A tainted authority cannot sign, so waiting would halt issuance.
     let unusable = active.is_some_and(|active| active.tainted);
     let for_servers = state.may_skip_acks_after_server_removal(next.kind(), &missing);
-    if unusable || for_servers && has_waited(next, now) {
+    if unusable || for_servers && has_waited(state, next, now) {
         return Some(RotationStep::Activate {
             id,
             ground: Ground::Deadline,

@@ -122,8 +122,15 @@ impl State {
         if active.tainted || !has_pods {
             return None;
         }
-        let published = Timestamp::from_unix_millis(next_authority.published_at_ms);
-        let for_files = published.saturating_add(POD_BUNDLE_LEAD_TIME);
+        let published = match next_authority.published_at_ms {
+            0 => now,
+            at_ms => Timestamp::from_unix_millis(at_ms),
+        };
+        // A short-lived authority must not expire during the wait. A late successor gets half of the remaining time.
+        let remaining = Timestamp::from_unix_millis(active.not_after_ms).since(published);
+        let forced = self.forced_activation_time(active.kind())?;
+        let latest = forced.max(published.saturating_add(remaining / 2));
+        let for_files = published.saturating_add(POD_BUNDLE_LEAD_TIME).min(latest);
         let for_proxies = self.earliest_activation_for_proxies(next_authority, now);
         Some(for_files).max(for_proxies)
     }

@@ -216,3 +216,18 @@ fn an_authority_is_replaced_no_sooner_than_the_files_of_pods_can_be() {
     let id = "x0".to_owned();
     assert_eq!(due(&cluster).first(), Some(&RotationStep::Retire { id }));
 }
+
+#[test]
+fn the_wait_for_pods_ends_before_the_active_authority_expires() {
+    let mut cluster = cluster();
+    assert_eq!(issue(&mut cluster, |_| {}).refusal(), Refusal::Unspecified);
+    cluster.now = cluster.state.authority("x0").unwrap().not_after_ms - 2 * MINUTE;
+    let prepare = cluster.prepare("x1", AuthorityKind::X509, 2);
+    for body in [prepare, prove_authority("x1", 1), publish_authority("x1")] {
+        cluster.accept(server_actor(1), body);
+    }
+    let activates = |step: &RotationStep| matches!(step, RotationStep::Activate { .. });
+    assert!(!due(&cluster).iter().any(activates));
+    cluster.sleep(MINUTE);
+    assert!(due(&cluster).iter().any(activates));
+}
