@@ -5,11 +5,13 @@
 
 pub mod access_paths;
 pub mod affected_agents;
+pub mod compromise;
 pub mod entry_delta;
 pub mod explain;
 pub mod privileged_ids;
 pub mod replacement_progress;
 pub mod rotation;
+pub mod rotation_deadlines;
 pub mod search_words;
 
 pub use mintmark_records::request_text;

@@ -1,23 +1,29 @@
 //! Reports the progress of an authority replacement: the phase for each authority kind, the pending acknowledgements
 //! and the estimated completion time.
 //!
-//! Progress is derived only from the state and the time, so all servers report the same result. The next step is
-//! determined by `rotation`.
+//! Apart from the estimate, progress is derived only from the state and the time, so all servers report the same
+//! result. The next step is determined by `rotation`.
 
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::state::v1::{
-    AttestedNode, Authority, AuthorityKind, AuthorityState, Replacement,
-};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, Replacement};
 use mintmark_state::{State, is_pending_or_in_bundle, missing_acknowledgements};
 
-use crate::rotation::{revocable_from, tainted_svid_replacement_period};
+use crate::compromise::must_revoke;
+use crate::rotation::{REVOCATION_GRACE, proof_deadline, renewal_spread, revocable_from};
+use crate::rotation_deadlines::{
+    COMPROMISE_REVOCATION_WAIT, activation_deadline, awaited_renewals, revocation_deadline,
+};
 
-/// The duration of a phase when all parties are online. A party that takes longer is probably
-/// offline.
-const EXPECTED_PHASE_DURATION: Duration = Duration::from_secs(10);
+/// How long parties that are online usually take to acknowledge a step.
+const ACKNOWLEDGEMENT_TIME: Duration = Duration::from_secs(2);
+
+/// A party that takes longer than this is probably offline.
+const ACKNOWLEDGEMENT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A step is stalled once it is this much later than in a healthy cluster.
+const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// Maximum number of awaited parties listed in a report.
 const AWAITED_NAMES_MAX: usize = 100;
@@ -52,179 +58,253 @@ pub struct AuthorityKindProgress {
     pub agents_done: usize,
     /// The first few agents and servers that have not yet completed this phase.
     pub waiting_for: Vec<String>,
+    /// The number of parties that have not yet completed this phase.
+    pub waiting_count: usize,
+    /// When this phase ends at the latest, provided that the servers can act.
+    pub deadline: Option<Timestamp>,
+    /// Whether this phase is taking much longer than in a healthy cluster.
+    pub is_stalled: bool,
     /// The estimated completion time of the last phase.
     pub expected_completion: Timestamp,
 }
 
-/// Returns the progress of the latest replacement, with one item per authority kind.
+/// Returns the progress of a replacement, with one item per authority kind. `has_offline_parties` says whether some
+/// agent or server is already known to be unable to acknowledge.
 #[must_use]
-pub fn replacement_progress(state: &State, now: Timestamp) -> Vec<AuthorityKindProgress> {
-    let parts = state.replacement().map(|replacement| {
-        let kinds = replacement.kinds();
-        kinds
-            .map(|kind| part(state, replacement, kind, now))
-            .collect()
-    });
-    parts.unwrap_or_default()
-}
-
-fn part(
+pub fn replacement_progress(
     state: &State,
     replacement: &Replacement,
-    kind: AuthorityKind,
+    has_offline_parties: bool,
+    now: Timestamp,
+) -> Vec<AuthorityKindProgress> {
+    let part = |kind| {
+        let scene = AuthoritiesOfKind::of(state, replacement, kind);
+        let step = match (scene.phase, state.active_authority(kind)) {
+            (ReplacementPhase::Done, _) | (_, None) => {
+                PendingStep::at(Timestamp::from_unix_millis(replacement.ended_at_ms))
+            }
+            (ReplacementPhase::Taint, _) => revocation(state, &scene, now),
+            (_, Some(active)) => {
+                let mut step = activation(state, scene.successor, active, has_offline_parties, now);
+                if !replacement.keep_old {
+                    step.expected = step
+                        .expected
+                        .saturating_add(withdrawal_time(state, active, now));
+                }
+                if scene.phase == ReplacementPhase::Prepare {
+                    step = preparation(state, replacement, scene.successor, step.expected);
+                }
+                step
+            }
+        };
+        report(state, replacement, &scene, step, now)
+    };
+    replacement.kinds().map(part).collect()
+}
+
+/// The step that ends the current phase.
+struct PendingStep {
+    waiting_for: Vec<String>,
+    /// When a healthy cluster would take it.
+    due: Timestamp,
+    deadline: Timestamp,
+    /// The estimated end of the replacement.
+    expected: Timestamp,
+}
+
+impl PendingStep {
+    fn at(time: Timestamp) -> Self {
+        Self {
+            waiting_for: Vec::new(),
+            due: time,
+            deadline: time,
+            expected: time,
+        }
+    }
+}
+
+fn report(
+    state: &State,
+    replacement: &Replacement,
+    scene: &AuthoritiesOfKind<'_>,
+    step: PendingStep,
     now: Timestamp,
 ) -> AuthorityKindProgress {
-    let scene = AuthoritiesOfKind::of(state, replacement, kind);
-    let waiting = waiting(state, &scene, now);
-    let counts = match scene.phase {
-        ReplacementPhase::Activate => true,
-        ReplacementPhase::Taint => kind == AuthorityKind::X509,
-        ReplacementPhase::Prepare | ReplacementPhase::Done => false,
-    };
-    let agents = if counts {
-        state.agents_to_wait_for(now).count()
-    } else {
-        0
-    };
-    let silent = waiting.iter().filter(|party| party.until.is_some()).count();
-    let next = match (scene.phase, scene.successor) {
-        (ReplacementPhase::Taint | ReplacementPhase::Done, _) => None,
-        (_, Some(next)) => Some(next.clone()),
-        // The successor does not exist yet. Assume that it shares the active authority's upstream root, if any.
-        (_, None) => state.active_authority(kind).map(|active| {
-            let mut next = active.clone();
-            next.published_at_ms = 0;
-            next
-        }),
-    };
-    let pending = |earliest: fn(&State, &Authority, Timestamp) -> Option<Timestamp>| {
-        earliest(state, next.as_ref()?, now).filter(|ready| now < *ready)
-    };
-    let partners_ready = pending(State::earliest_activation_for_partners);
-    let proxies_ready = pending(State::earliest_activation_for_proxies);
-    let expected_completion = match scene.phase {
-        ReplacementPhase::Done => Timestamp::from_unix_millis(replacement.ended_at_ms),
-        ReplacementPhase::Taint => withdrawn_by(state, &scene, &waiting, now),
-        ReplacementPhase::Prepare | ReplacementPhase::Activate => {
-            active_by(state, &scene, &waiting, now)
-                .max(partners_ready.max(proxies_ready).unwrap_or(now))
-                .saturating_add(withdrawal_takes(state, replacement, kind))
+    let agents = || state.agents_to_wait_for(now);
+    let (agents_total, agents_done) = match (scene.phase, scene.successor) {
+        (ReplacementPhase::Activate, Some(next)) => {
+            let done = agents()
+                .filter(|node| node.acknowledged_bundle_sequence >= next.published_sequence);
+            (agents().count(), done.count())
         }
+        (ReplacementPhase::Taint, _) if scene.kind == AuthorityKind::X509 => {
+            let done = agents().filter(|node| {
+                let mut older = scene.older.iter();
+                older.all(|one| one.tainted && node.replaced_sequence >= one.tainted_sequence)
+            });
+            (agents().count(), done.count())
+        }
+        _ => (0, 0),
     };
-    let partners = partners_ready.map(|_| "federation partners".to_owned());
-    let names = waiting.into_iter().map(|party| party.name);
-    let proxies = proxies_ready.map(|_| "Istio proxies".to_owned());
-    let names = partners.into_iter().chain(proxies).chain(names);
+    let is_running = replacement.ended_at_ms == 0
+        && !replacement.paused
+        && scene.phase != ReplacementPhase::Done;
     AuthorityKindProgress {
-        kind,
+        kind: scene.kind,
         phase: scene.phase,
         successor: scene.successor.map(|one| one.id.clone()),
         outgoing_authority_ids: scene.older.iter().map(|one| one.id.clone()).collect(),
-        agents_total: agents,
-        agents_done: agents.saturating_sub(silent),
-        waiting_for: names.take(AWAITED_NAMES_MAX).collect(),
-        expected_completion,
-    }
-}
-
-/// Returns the parties that have not yet completed this phase.
-fn waiting(state: &State, scene: &AuthoritiesOfKind<'_>, now: Timestamp) -> Vec<AwaitedParty> {
-    match (scene.phase, scene.successor) {
-        (ReplacementPhase::Prepare, Some(next)) => state
-            .servers()
-            .filter(|server| server.issuing && !next.proven_by.contains(&server.node_id))
-            .map(|server| AwaitedParty::server(format!("server/{}", server.node_id)))
-            .collect(),
-        (ReplacementPhase::Activate, Some(next)) => missing_acknowledgements(state, &next.id, now)
+        agents_total,
+        agents_done,
+        waiting_count: step.waiting_for.len(),
+        waiting_for: step
+            .waiting_for
             .into_iter()
-            .map(|name| match SpiffeId::parse(&name) {
-                Ok(id) => AwaitedParty {
-                    until: state.agent_record(&id).map(svid_ends),
-                    name,
-                },
-                Err(_) => AwaitedParty::server(name),
-            })
+            .take(AWAITED_NAMES_MAX)
             .collect(),
-        (ReplacementPhase::Taint, _) if scene.kind == AuthorityKind::X509 => {
-            let party = |node: &AttestedNode| AwaitedParty {
-                name: node.agent_id.clone(),
-                until: Some(svid_ends(node)),
-            };
-            // Agents start replacing SVIDs only once the taint is committed.
-            if scene.older.iter().any(|one| !one.tainted) {
-                return state.agents_to_wait_for(now).map(party).collect();
-            }
-            let last = scene.older.iter().max_by_key(|one| one.tainted_sequence);
-            last.map(|last| {
-                state
-                    .agents_with_svids_signed_by(last, now)
-                    .map(party)
-                    .collect()
-            })
-            .unwrap_or_default()
-        }
-        _ => Vec::new(),
+        deadline: is_running.then_some(step.deadline),
+        is_stalled: is_running && now.since(step.due) >= STALL_TIME,
+        expected_completion: step.expected,
     }
 }
 
-/// Returns when the next authority will become active.
-fn active_by(
+fn preparation(
     state: &State,
-    scene: &AuthoritiesOfKind<'_>,
-    waiting: &[AwaitedParty],
-    now: Timestamp,
-) -> Timestamp {
-    let published = scene.successor.map_or(0, |one| one.published_at_ms);
-    let waited = now.since(Timestamp::from_unix_millis(published));
-    if published == 0 || waited <= EXPECTED_PHASE_DURATION {
-        return now.saturating_add(EXPECTED_PHASE_DURATION / 2);
+    replacement: &Replacement,
+    next: Option<&Authority>,
+    expected: Timestamp,
+) -> PendingStep {
+    let since_ms = next.map_or(replacement.started_at_ms, |next| next.prepared_at_ms);
+    let due = Timestamp::from_unix_millis(since_ms);
+    let unproven = state.servers().filter(|server| {
+        server.issuing && next.is_some_and(|next| !next.proven_by.contains(&server.node_id))
+    });
+    PendingStep {
+        waiting_for: unproven
+            .map(|server| format!("server/{}", server.node_id))
+            .collect(),
+        due,
+        deadline: proof_deadline(state, due),
+        expected,
     }
-    let forced = state.forced_activation_time(scene.kind).unwrap_or(now);
-    if waiting.iter().any(|party| party.until.is_none()) {
-        return forced;
-    }
-    // An agent that stays offline is counted until its own SVID expires.
-    let absent = waiting.iter().filter_map(|party| party.until).max();
-    absent.unwrap_or(now).min(forced)
 }
 
-/// Returns the time by which no party holds an SVID signed by the old authorities.
-fn withdrawn_by(
+/// Describes the activation, without the time that the later phases take.
+fn activation(
     state: &State,
-    scene: &AuthoritiesOfKind<'_>,
-    waiting: &[AwaitedParty],
+    next: Option<&Authority>,
+    active: &Authority,
+    has_offline_parties: bool,
     now: Timestamp,
-) -> Timestamp {
-    let last_svid = scene
-        .older
-        .iter()
-        .map(|one| one.last_svid_not_after_ms)
-        .max();
-    let last_svid = Timestamp::from_unix_millis(last_svid.unwrap_or_default()).max(now);
-    if scene.kind != AuthorityKind::X509 {
-        return last_svid;
+) -> PendingStep {
+    // Assume that a successor that does not exist yet shares the active authority's upstream root, if any.
+    let assumed = Authority {
+        published_at_ms: 0,
+        ..active.clone()
+    };
+    let next = next.unwrap_or(&assumed);
+    let (published, missing) = match next.published_at_ms {
+        0 => (now, Vec::new()),
+        at_ms => (
+            Timestamp::from_unix_millis(at_ms),
+            missing_acknowledgements(state, &next.id, now),
+        ),
+    };
+    let forced = state.forced_activation_time(active.kind()).unwrap_or(now);
+    let limit = activation_deadline(state, active, published).unwrap_or(forced);
+    let proxies = state.earliest_activation_for_proxies(next, now);
+    let pods = state.earliest_activation_for_pods(next, now);
+    let lead_times = [
+        (
+            "federation partners",
+            state.earliest_activation_for_partners(next, now),
+        ),
+        ("Istio proxies", proxies),
+        (
+            "trust bundle files in pods",
+            pods.filter(|_| pods > proxies),
+        ),
+    ];
+    let mut step = PendingStep::at(published);
+    for (name, ready) in lead_times {
+        let Some(ready) = ready else { continue };
+        step.due = step.due.max(ready);
+        step.waiting_for
+            .extend((now < ready).then(|| name.to_owned()));
     }
-    if scene.older.iter().any(|one| !one.tainted) {
-        // An outgoing authority is about to be tainted.
-        let takes =
-            tainted_svid_replacement_period(state).saturating_add(EXPECTED_PHASE_DURATION / 2);
-        return now.saturating_add(takes).min(last_svid);
+    if must_revoke(state, active) {
+        step.due = step.due.min(limit);
     }
-    let begins = scene.older.iter().map(|one| revocable_from(one)).max();
-    let prompt = begins.unwrap_or(now).max(now);
-    let absent = waiting.iter().filter_map(|party| party.until).max();
-    let absent = absent.filter(|_| prompt == now).unwrap_or(prompt);
-    absent.min(last_svid)
+    step.deadline = limit.max(step.due);
+    let is_late = !missing.is_empty() && now.since(published) > ACKNOWLEDGEMENT_TIME_MAX;
+    let waits_in_vain = is_late || has_offline_parties;
+    let end = if waits_in_vain {
+        step.deadline
+    } else {
+        step.due
+    };
+    step.expected = end.max(now.saturating_add(ACKNOWLEDGEMENT_TIME));
+    step.waiting_for.extend(missing);
+    step
 }
 
-/// Returns the time from the activation of the next authority until the replacement is complete.
-fn withdrawal_takes(state: &State, replacement: &Replacement, kind: AuthorityKind) -> Duration {
-    match kind {
-        _ if replacement.keep_old => Duration::ZERO,
-        AuthorityKind::X509 => {
-            tainted_svid_replacement_period(state).saturating_add(EXPECTED_PHASE_DURATION / 2)
-        }
-        _ => Duration::from_secs(state.settings().map_or(0, |now| now.jwt_svid_ttl_seconds)),
+/// Describes the removal of the outgoing authority that stays longest.
+fn revocation(state: &State, scene: &AuthoritiesOfKind<'_>, now: Timestamp) -> PendingStep {
+    let steps = scene.older.iter().map(|old| match old.tainted {
+        true => revocation_of_tainted(state, old, now),
+        false => PendingStep::at(now.saturating_add(withdrawal_time(state, old, now))),
+    });
+    steps
+        .max_by_key(|step| step.expected)
+        .unwrap_or_else(|| PendingStep::at(now))
+}
+
+fn revocation_of_tainted(state: &State, old: &Authority, now: Timestamp) -> PendingStep {
+    let renewed_by = revocable_from(old);
+    let limit = revocation_deadline(state, old, renewed_by);
+    let mut latest = Timestamp::from_unix_millis(old.last_svid_not_after_ms.max(old.tainted_at_ms));
+    if must_revoke(state, old) {
+        latest = latest.min(limit);
+    }
+    let unrenewable = unrenewable_until(state, old, now);
+    let mut step = PendingStep::at(renewed_by.max(unrenewable).min(latest));
+    step.deadline = limit.max(unrenewable).min(latest);
+    if now.unix_millis() < old.last_pod_svid_not_after_ms {
+        step.waiting_for
+            .push("certificates of pods and Istio proxies to expire".to_owned());
+    }
+    if old.kind() == AuthorityKind::X509 {
+        let agents = awaited_renewals(state, old, limit, now);
+        step.waiting_for
+            .extend(agents.map(|node| node.agent_id.clone()));
+    }
+    if now.since(step.due) > ACKNOWLEDGEMENT_TIME_MAX {
+        step.expected = step.deadline;
+    }
+    step.expected = step.expected.max(now);
+    step
+}
+
+/// Returns the last expiry among the authority's SVIDs whose renewal the servers cannot trigger or observe: tokens, and
+/// the certificates of pods and of agents that poll.
+fn unrenewable_until(state: &State, old: &Authority, now: Timestamp) -> Timestamp {
+    let mut agents = state.agents_to_wait_for(now);
+    let covers_all = old.kind() != AuthorityKind::X509 || agents.any(|node| !node.streams);
+    Timestamp::from_unix_millis(match covers_all {
+        true => old.last_svid_not_after_ms,
+        false => old.last_pod_svid_not_after_ms,
+    })
+}
+
+/// Estimates how long an authority would stay in the bundle if it were superseded and tainted now.
+fn withdrawal_time(state: &State, old: &Authority, now: Timestamp) -> Duration {
+    let renewals = renewal_spread(state, old).saturating_add(REVOCATION_GRACE);
+    let time = renewals
+        .max(unrenewable_until(state, old, now).since(now))
+        .min(Timestamp::from_unix_millis(old.last_svid_not_after_ms).since(now));
+    match must_revoke(state, old) {
+        true => time.min(COMPROMISE_REVOCATION_WAIT),
+        false => time,
     }
 }
 
@@ -261,21 +341,4 @@ impl<'a> AuthoritiesOfKind<'a> {
             older,
         }
     }
-}
-
-/// A party that the replacement is waiting for.
-struct AwaitedParty {
-    name: String,
-    /// For an agent, the latest time until which the replacement waits.
-    until: Option<Timestamp>,
-}
-
-impl AwaitedParty {
-    fn server(name: String) -> Self {
-        Self { name, until: None }
-    }
-}
-
-fn svid_ends(node: &AttestedNode) -> Timestamp {
-    Timestamp::from_unix_millis(node.svid_not_after_ms)
 }

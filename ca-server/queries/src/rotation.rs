@@ -22,6 +22,11 @@ use mintmark_state::{
     next_data_key_step,
 };
 
+use crate::compromise::{must_revoke, overdue_server};
+use crate::rotation_deadlines::{
+    COMPROMISE_SPREAD_MAX, activation_deadline, awaited_renewals, revocation_deadline,
+};
+
 /// How long a prepared authority waits for other servers' proofs of possession before it is published.
 ///
 /// Servers that have not submitted a proof by then are counted as missing at activation. They do not delay the
@@ -36,7 +41,7 @@ pub const SVID_REPLACEMENT_PERIOD_MIN: Duration = Duration::from_secs(10);
 const REPLACED_PER_SECOND: u64 = 400;
 
 /// Delay between the last scheduled replacement and the revocation, so that workloads can load their new SVIDs.
-const REVOCATION_GRACE: Duration = Duration::from_secs(5);
+pub(crate) const REVOCATION_GRACE: Duration = Duration::from_secs(5);
 
 /// How long to wait for acknowledgements before activating a successor that is already overdue, for example after an
 /// upstream outage.
@@ -69,14 +74,14 @@ pub enum RotationStep {
         /// ID of the authority.
         id: String,
     },
-    /// Make agents replace the authority's SVIDs, as part of an operator-initiated replacement.
+    /// Make agents replace the authority's SVIDs, in a manual rotation or after a compromise.
     Taint {
         /// ID of the authority.
         id: String,
         /// Time over which agents spread the replacement.
         spread: Duration,
     },
-    /// Remove the authority from the bundle, now that none of its SVIDs is in use.
+    /// Remove the authority from the bundle, once its SVIDs are renewed or the deadline has passed.
     Revoke {
         /// ID of the authority.
         id: String,
@@ -85,6 +90,34 @@ pub enum RotationStep {
     DataKey(DataKeyStep),
     /// Create the next trust-domain key.
     TrustDomainKey,
+    /// Remove a server that blocks the replacement of a compromised trust-domain key.
+    RemoveServer {
+        /// ID of the server.
+        node_id: u64,
+    },
+}
+
+impl RotationStep {
+    /// Returns true if the step gives up on agents or servers, although issuance would continue without it.
+    #[must_use]
+    pub fn skips_parties(&self, state: &State, now: Timestamp) -> bool {
+        match self {
+            Self::Activate {
+                id,
+                ground: Ground::Deadline,
+            } => state.authority(id).is_some_and(|next| {
+                let missing = missing_acknowledgements(state, id, now);
+                !state.activation_is_forced(next.kind(), now)
+                    && !state.may_skip_acks_after_server_removal(next.kind(), &missing)
+            }),
+            Self::Taint { id, .. } => state.is_signing_authority(id, now),
+            Self::Revoke { id } => state
+                .authority(id)
+                .is_some_and(|old| state.agents_with_svids_signed_by(old, now).next().is_some()),
+            Self::RemoveServer { .. } => true,
+            _ => false,
+        }
+    }
 }
 
 fn is_on_its_way(authority: &Authority) -> bool {
@@ -141,6 +174,7 @@ pub fn due_steps(state: &State, node_id: u64, now: Timestamp) -> Vec<RotationSte
         .then_some(RotationStep::TrustDomainKey);
     due.chain(next_data_key_step(state).map(RotationStep::DataKey))
         .chain(key)
+        .chain(overdue_server(state, now).map(|node_id| RotationStep::RemoveServer { node_id }))
         .collect()
 }
 
@@ -174,8 +208,9 @@ fn plan_kind(
             is_on_its_way(authority) && state.was_fetched_before_restore(authority, now);
         // Keep an imported successor, because it required a signing ceremony and the active key is at least as exposed.
         let is_imported = is_on_its_way(authority) && authority.offline;
-        let is_known =
-            state.may_authority_key_be_exposed(authority) && !is_needed_by_partners && !is_imported;
+        let is_exposed =
+            state.may_authority_key_be_exposed(authority) || must_revoke(state, authority);
+        let is_known = is_exposed && !is_needed_by_partners && !is_imported;
         authority.hybrid != hybrid
             || is_known
             || has_outdated_jwt_key_type(settings, authority)
@@ -191,9 +226,7 @@ fn plan_kind(
         let useless = authority.tainted || authority.not_after_ms <= now.unix_millis();
         // Only one successor per kind can be pending, so retire this successor before preparing its replacement.
         if is_outdated(authority) || useless {
-            return Some(RotationStep::Retire {
-                id: authority.id.clone(),
-            });
+            return Some(removal(state, authority));
         }
         on_its_way = Some(authority);
     }
@@ -239,26 +272,44 @@ fn plan_kind(
 /// once all its SVIDs have been replaced.
 ///
 /// JWT-SVIDs that were already delivered to workloads cannot be replaced, so a JWT authority is instead retired when
-/// its last token expires. The same fallback applies if an agent never reports back.
+/// its last token expires. A compromised authority is revoked at its deadline in any case.
 fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<RotationStep> {
-    let mut old = state
-        .authorities(kind)
-        .filter(|authority| state.should_withdraw_authority(authority));
+    let mut old = state.authorities(kind).filter(|one| {
+        state.should_withdraw_authority(one)
+            || one.state() == AuthorityState::Old && must_revoke(state, one)
+    });
     old.find_map(|authority| {
-        let id = authority.id.clone();
         if !authority.tainted {
-            let spread = tainted_svid_replacement_period(state);
-            return Some(RotationStep::Taint { id, spread });
+            return Some(taint(state, authority));
         }
+        let renewed_by = revocable_from(authority);
+        let deadline = revocation_deadline(state, authority, renewed_by);
         let is_replaced = kind == AuthorityKind::X509
-            && revocable_from(authority) <= now
+            && renewed_by <= now
             && authority.last_pod_svid_not_after_ms < now.unix_millis()
-            && state
-                .agents_with_svids_signed_by(authority, now)
+            && awaited_renewals(state, authority, deadline, now)
                 .next()
                 .is_none();
-        is_replaced.then_some(RotationStep::Revoke { id })
+        let is_overdue = must_revoke(state, authority) && deadline <= now;
+        let id = authority.id.clone();
+        (is_replaced || is_overdue).then_some(RotationStep::Revoke { id })
     })
+}
+
+fn taint(state: &State, authority: &Authority) -> RotationStep {
+    RotationStep::Taint {
+        id: authority.id.clone(),
+        spread: renewal_spread(state, authority),
+    }
+}
+
+/// Returns the period over which agents would renew this authority's SVIDs if it were tainted now.
+pub(crate) fn renewal_spread(state: &State, authority: &Authority) -> Duration {
+    let period = tainted_svid_replacement_period(state);
+    match must_revoke(state, authority) {
+        true => period.min(COMPROMISE_SPREAD_MAX),
+        false => period,
+    }
 }
 
 /// Returns the period over which agents replace all valid SVIDs. The period grows with the number of SVIDs, and is
@@ -340,6 +391,12 @@ fn plan_published(
             ground: Ground::ColdStart,
         });
     }
+    let published = Timestamp::from_unix_millis(next.published_at_ms);
+    let overdue =
+        active.filter(|one| activation_deadline(state, one, published).is_some_and(|at| at <= now));
+    if let Some(active) = overdue.filter(|active| must_revoke(state, active)) {
+        return Some(activation_at_deadline(state, active, next, now));
+    }
     // External services must see the next key first.
     if state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
         return None;
@@ -384,6 +441,38 @@ fn plan_published(
             ground: Ground::Deadline,
         });
     }
+    match overdue {
+        Some(active) => Some(activation_at_deadline(state, active, next, now)),
+        None => scheduled_activation(state, next, active, acknowledged, now),
+    }
+}
+
+/// Activates `next` without the missing acknowledgements. Where `apply()` would refuse that, the active authority is
+/// tainted first.
+fn activation_at_deadline(
+    state: &State,
+    active: &Authority,
+    next: &Authority,
+    now: Timestamp,
+) -> RotationStep {
+    let is_allowed = state.may_skip_parties(active) || state.activation_is_forced(next.kind(), now);
+    if !is_allowed || state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
+        return taint(state, active);
+    }
+    RotationStep::Activate {
+        id: next.id.clone(),
+        ground: Ground::Deadline,
+    }
+}
+
+fn scheduled_activation(
+    state: &State,
+    next: &Authority,
+    active: Option<&Authority>,
+    acknowledged: bool,
+    now: Timestamp,
+) -> Option<RotationStep> {
+    let id = next.id.clone();
     let successor = SuccessorStatus {
         validity: authority_validity(next),
         acknowledged,
@@ -445,7 +534,16 @@ fn retirable(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rotat
         .authorities(kind)
         .filter(|authority| authority.state() == AuthorityState::Old);
     old.find(|authority| authority.last_svid_not_after_ms < now.unix_millis())
-        .map(|authority| RotationStep::Retire {
-            id: authority.id.clone(),
-        })
+        .map(|authority| removal(state, authority))
+}
+
+/// Plans the removal of an authority that has no valid SVIDs. Servers still recognize expired SVIDs from a retired
+/// authority, so a compromised one is revoked instead.
+fn removal(state: &State, authority: &Authority) -> RotationStep {
+    let id = authority.id.clone();
+    match (state.is_authority_compromised(authority), authority.tainted) {
+        (false, _) => RotationStep::Retire { id },
+        (true, false) => taint(state, authority),
+        (true, true) => RotationStep::Revoke { id },
+    }
 }

@@ -25,6 +25,7 @@ async fn replace(
     let request = ReplaceAuthoritiesRequest {
         kinds: kinds.iter().map(|kind| (*kind).into()).collect(),
         keep_old: false,
+        deadline_seconds: 0,
     };
     let answer = cluster(server).replace_authorities(request).await?;
     Ok(answer.into_inner())

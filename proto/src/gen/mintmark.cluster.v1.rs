@@ -307,6 +307,24 @@ pub struct Status {
     /// absent: not requested, or an older release
     #[prost(message, optional, tag = "200")]
     pub commit_probe: ::core::option::Option<CommitProbe>,
+    /// absent: none is recorded, or an older release
+    #[prost(message, optional, tag = "240")]
+    pub compromise: ::core::option::Option<Compromise>,
+}
+/// What remains of the last `RemoveServer` with `compromised`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Compromise {
+    /// absent: all authorities that the server held are revoked
+    #[prost(message, optional, tag = "1")]
+    pub replacement: ::core::option::Option<Replacement>,
+    /// workloads accept one of them through its upstream root; 0: they do not
+    #[prost(int64, tag = "2")]
+    pub root_trusted_until_ms: i64,
+    /// the first 100 agents that know only compromised keys
+    #[prost(string, repeated, tag = "3")]
+    pub stranded_agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "4")]
+    pub stranded_agent_count: u64,
 }
 /// The result of committing an empty command through the responding server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -656,6 +674,9 @@ pub struct ReplaceAuthoritiesRequest {
     pub kinds: ::prost::alloc::vec::Vec<i32>,
     #[prost(bool, tag = "2")]
     pub keep_old: bool,
+    /// how long each step waits for agents and servers; 0: the default. Requires format 8
+    #[prost(uint64, tag = "3")]
+    pub deadline_seconds: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReplaceAuthoritiesResponse {
@@ -735,6 +756,9 @@ pub struct Replacement {
     pub aborted: bool,
     #[prost(message, repeated, tag = "6")]
     pub parts: ::prost::alloc::vec::Vec<replacement::Part>,
+    /// as requested
+    #[prost(uint64, tag = "7")]
+    pub deadline_seconds: u64,
 }
 /// Nested message and enum types in `Replacement`.
 pub mod replacement {
@@ -765,6 +789,15 @@ pub mod replacement {
         /// estimated completion time
         #[prost(int64, tag = "8")]
         pub expected_by_ms: i64,
+        /// of this phase; 0: not running, or an older release
+        #[prost(int64, tag = "9")]
+        pub deadline_ms: i64,
+        /// the length of `waiting_for` before truncation
+        #[prost(uint64, tag = "10")]
+        pub waiting_count: u64,
+        /// this phase is taking much longer than in a healthy cluster
+        #[prost(bool, tag = "11")]
+        pub stalled: bool,
     }
     #[derive(
         Clone,

@@ -22,6 +22,7 @@ pub async fn measure(fleet: &Fleet, row: Row, report: &mut Report) -> Result<()>
     let request = ReplaceAuthoritiesRequest {
         kinds: vec![AuthorityKind::X509.into()],
         keep_old: false,
+        deadline_seconds: 0,
     };
     admin.cluster().replace_authorities(request).await?;
     let mut rotation_seconds = None;

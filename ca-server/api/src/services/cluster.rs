@@ -11,6 +11,7 @@ mod join_tokens;
 mod lookup;
 mod replacement;
 mod responses;
+mod rotation_status;
 pub mod status;
 
 use std::collections::BTreeSet;
@@ -299,14 +300,12 @@ impl wire::cluster_server::Cluster for ClusterService {
             .authorize(&request, Action::ReplaceAuthorities)
             .await?;
         let key = parse_idempotency_key(&request)?;
-        let request = request.get_ref();
-        let wanted =
-            replacement::ReplacementRequest::new(request.kinds().collect(), request.keep_old)?;
+        let wanted = replacement::ReplacementRequest::from_wire(request.get_ref())?;
         let proposer = permit.proposer();
         let started = replacement::start_replacement(&self.guard, proposer, wanted, key).await?;
         self.rotation.run_now();
         Ok(Response::new(wire::ReplaceAuthoritiesResponse {
-            replacement: self.replacement(),
+            replacement: self.status.status().replacement,
             started,
         }))
     }
@@ -330,7 +329,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         replacement::control_replacement(&self.guard, permit.proposer(), order, key).await?;
         self.rotation.run_now();
         Ok(Response::new(wire::ControlReplacementResponse {
-            replacement: self.replacement(),
+            replacement: self.status.status().replacement,
         }))
     }
 
@@ -501,13 +500,6 @@ impl ClusterService {
         self.guard
             .consensus
             .read(|state| witnesses::witness_status(state, now))
-    }
-
-    fn replacement(&self) -> Option<wire::Replacement> {
-        let now = self.guard.host.clock.now();
-        self.guard
-            .consensus
-            .read(|state| responses::replacement_status(state, now))
     }
 
     /// Taints or revokes an authority and returns its new state. The state machine decides whether that is allowed.

@@ -23,7 +23,7 @@ use mintmark_consensus::{Consensus, ProposeError, RaftRole};
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_proto::mintmark::raft::v1::{
     ActivateAuthority, Actor, PrepareAuthority, ProveAuthority, PruneExpired, PublishAuthority,
-    Refusal, RetireAuthority, RevokeAuthority, TaintAuthority, command,
+    Refusal, RemoveServer, RetireAuthority, RevokeAuthority, TaintAuthority, command,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
 use mintmark_queries::rotation::{
@@ -57,6 +57,11 @@ const WAKE_PAUSE: Duration = Duration::from_millis(20);
 pub(super) const FOLLOWER_TAKEOVER_DELAY: Duration = Duration::from_secs(15);
 /// Initial and maximum backoff after a failure.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// How long the cluster must have had a quorum before a step skips anyone. A deadline can pass during an outage, in
+/// which nobody could acknowledge anything.
+const RECONNECT_TIME: Duration = Duration::from_secs(30);
+/// A longer time without a quorum counts as an outage. An election takes less.
+const QUORUM_GAP_MAX: Duration = Duration::from_secs(5);
 /// How often expired records are pruned from the state.
 const PRUNE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -168,13 +173,29 @@ impl AuthorityRotation {
         let mut proofs = StepAttempt::new();
         let mut due: Vec<(RotationStep, StepAttempt)> = Vec::new();
         let mut pruned = Instant::now();
+        let (mut quorum_since, mut quorum_seen) = (Instant::now(), Instant::now());
         while schedule.next().await {
             if proofs.may_try() {
                 let outcome = job.prove_all().await;
                 proofs.record(&outcome, job.host.entropy.as_ref());
             }
             let (now, node_id) = (job.host.clock.now(), job.keyring.node_id());
-            let steps = job.consensus.read(|state| due_steps(state, node_id, now));
+            if quorum_seen.elapsed() > QUORUM_GAP_MAX {
+                quorum_since = Instant::now();
+            }
+            if job
+                .consensus
+                .time_since_quorum()
+                .is_some_and(|age| age < QUORUM_GAP_MAX)
+            {
+                quorum_seen = Instant::now();
+            }
+            let may_skip = quorum_since.elapsed() >= RECONNECT_TIME;
+            let steps = job.consensus.read(|state| {
+                let mut steps = due_steps(state, node_id, now);
+                steps.retain(|step| may_skip || !step.skips_parties(state, now));
+                steps
+            });
             // Steps that are still due keep their backoff. Steps that another server completed are dropped.
             due.retain(|(step, _)| steps.contains(step));
             for step in steps {
@@ -279,6 +300,13 @@ impl RotationJob {
         if self.involves_upstream(step) {
             return;
         }
+        // A server that has just returned, or was only just asked to confirm, must not lose its membership.
+        if let RotationStep::RemoveServer { node_id } = step
+            && (attempt.since.elapsed() < RECONNECT_TIME
+                || self.consensus.reachable_members().contains(node_id))
+        {
+            return;
+        }
         let outcome = self.perform(step).await;
         attempt.record(&outcome, self.host.entropy.as_ref());
         match outcome {
@@ -290,6 +318,10 @@ impl RotationJob {
                     RotationStep::TrustDomainKey => {
                         tracing::info!("rotating the trust-domain key")
                     }
+                    RotationStep::RemoveServer { node_id } => tracing::warn!(
+                        node_id,
+                        "removed an unreachable server that blocked the replacement of the compromised trust-domain key"
+                    ),
                     step => tracing::info!(?step, "authority rotation advanced"),
                 }
                 self.loop_waker.wake();
@@ -335,6 +367,10 @@ impl RotationJob {
             }),
             RotationStep::Revoke { id } => command::Body::RevokeAuthority(RevokeAuthority {
                 authority_id: id.clone(),
+            }),
+            RotationStep::RemoveServer { node_id } => command::Body::RemoveServer(RemoveServer {
+                node_id: *node_id,
+                compromised: false,
             }),
             RotationStep::DataKey(step) => {
                 let node_id = self.keyring.node_id();

@@ -217,3 +217,34 @@ fn agents_that_pin_an_earlier_key_are_known() {
     cluster.accept(server_actor(1), says(42));
     assert_eq!(cluster.state.agents_with_outdated_pin().count(), 0);
 }
+
+#[test]
+fn a_server_that_blocks_the_change_is_removed_at_the_deadline_if_a_majority_is_ready() {
+    let mut cluster = three();
+    let format = mintmark_state::FORMAT_GUARDS;
+    cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    cluster.accept(local_actor(), remove(0, true));
+    let body = next_key(&cluster, &[1, 2, 3]);
+    cluster.accept(server_actor(1), body);
+    let removed_after = |cluster: &TestCluster, minutes| {
+        let then = cluster
+            .timestamp()
+            .saturating_add(std::time::Duration::from_mins(minutes));
+        let mut steps = due_steps(&cluster.state, 1, then).into_iter();
+        steps.find_map(|step| match step {
+            RotationStep::RemoveServer { node_id } => Some(node_id),
+            _ => None,
+        })
+    };
+    cluster.accept(server_actor(1), confirm(1, false));
+    assert_eq!(removed_after(&cluster, 4), None);
+    cluster.accept(server_actor(2), confirm(2, false));
+    assert_eq!(removed_after(&cluster, 3), None);
+    assert_eq!(removed_after(&cluster, 4), Some(3));
+    cluster.accept(server_actor(1), remove(3, false));
+    cluster.accept(
+        server_actor(1),
+        Body::ForgetServer(ForgetServer { node_id: 3 }),
+    );
+    assert!(cluster.state.trust_domain_key_change().unwrap().switched);
+}

@@ -21,6 +21,7 @@ mod cluster;
 mod cluster_trust;
 mod commands;
 mod compliance;
+mod deadlines;
 mod delegations;
 mod entries;
 mod epoch;

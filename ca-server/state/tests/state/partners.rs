@@ -7,11 +7,12 @@ use mintmark_proto::mintmark::raft::v1::{
     ReplaceAuthorities, TaintAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, BundleEndpoint, LogKey};
-use mintmark_queries::replacement_progress::replacement_progress;
 use mintmark_queries::rotation::{RotationStep, due_steps};
 use mintmark_state::testing::*;
 use mintmark_state::{BUNDLE_POLLERS_MAX, FORMAT_GUARDS, FORMAT_RELEASE_0_3, State};
 use mintmark_tlog::note::NoteSigner;
+
+use crate::replacement::progress_of;
 
 const X509: AuthorityKind = AuthorityKind::X509;
 
@@ -97,7 +98,7 @@ fn a_rotation_waits_three_refresh_periods_only_if_a_partner_polls() {
     for (mut cluster, minutes) in [(cluster_of_format(FORMAT_GUARDS), 0), (polled(), 15)] {
         rotate(&mut cluster);
         cluster.state = State::decode(&cluster.state.encode()).unwrap();
-        let progress = replacement_progress(&cluster.state, cluster.timestamp());
+        let progress = progress_of(&cluster);
         let awaited = progress[0].waiting_for == ["federation partners"];
         assert_eq!(awaited, minutes > 0);
         assert_eq!(minutes_until_activation(&mut cluster), minutes);
@@ -113,7 +114,7 @@ fn the_expected_end_of_a_rotation_includes_the_wait_from_the_start() {
         deadline_seconds: 0,
     };
     cluster.accept(local_actor(), Body::ReplaceAuthorities(body));
-    let progress = replacement_progress(&cluster.state, cluster.timestamp());
+    let progress = progress_of(&cluster);
     assert!(progress[0].expected_completion.unix_millis() >= cluster.now + 15 * MINUTE);
 }
 
@@ -145,13 +146,17 @@ fn pollers_do_not_delay_the_replacement_of_a_tainted_or_compromised_authority() 
         node_id: 0,
         compromised: true,
     });
-    for emergency in [taint, compromise] {
-        let mut cluster = polled();
-        rotate(&mut cluster);
-        assert!(!activates(&cluster));
-        cluster.accept(local_actor(), emergency);
-        assert!(activates(&cluster));
-    }
+    let mut cluster = polled();
+    rotate(&mut cluster);
+    assert!(!activates(&cluster));
+    cluster.accept(local_actor(), taint);
+    assert!(activates(&cluster));
+
+    // A successor from before the compromise would be compromised too.
+    let mut cluster = polled();
+    cluster.accept(local_actor(), compromise);
+    rotate(&mut cluster);
+    assert!(activates(&cluster));
 }
 
 #[test]

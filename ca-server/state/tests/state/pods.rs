@@ -165,6 +165,10 @@ fn replace_after_waiting(cluster: &mut TestCluster, id: &str, key: usize, keep_o
         acknowledge("/spire/agent/test/a", sequence),
     );
     assert_eq!(due(cluster), [], "pods do not know it yet");
+    let progress = crate::replacement::progress_of(cluster).remove(0);
+    assert_eq!(progress.waiting_for, ["trust bundle files in pods"]);
+    let deadline = progress.deadline.unwrap().unix_millis();
+    assert_eq!(deadline, cluster.now + 3 * MINUTE);
     cluster.sleep(3 * MINUTE);
     let ground = Ground::Acknowledged;
     let step = RotationStep::Activate {

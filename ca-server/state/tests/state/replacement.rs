@@ -11,7 +11,9 @@ use mintmark_proto::mintmark::raft::v1::{
     TaintAuthority, WrapDataKey, acknowledge_bundle::Acknowledgement,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, WrappedDataKey};
-use mintmark_queries::replacement_progress::{ReplacementPhase, replacement_progress};
+use mintmark_queries::replacement_progress::{
+    AuthorityKindProgress, ReplacementPhase, replacement_progress,
+};
 use mintmark_queries::rotation::{RotationStep, SVID_REPLACEMENT_PERIOD_MIN, due_steps};
 use mintmark_state::testing::*;
 use mintmark_state::{DataKeyStep, FORMAT_AUTHORITY_REPLACEMENT, State};
@@ -47,7 +49,7 @@ fn due(cluster: &TestCluster) -> Vec<RotationStep> {
 }
 
 /// The acknowledgement of an agent that no longer holds any SVID from an authority tainted so far.
-fn replaced_everything(cluster: &TestCluster, path: &str) -> Body {
+pub fn replaced_everything(cluster: &TestCluster, path: &str) -> Body {
     let item = Acknowledgement {
         agent_id: spiffe_id_text(path),
         sequence: cluster.state.bundle_sequence(),
@@ -61,7 +63,7 @@ fn replaced_everything(cluster: &TestCluster, path: &str) -> Body {
 }
 
 /// Carries a step out, as the rotation job does. `n` picks the material of a new authority.
-fn take(cluster: &mut TestCluster, step: &RotationStep, n: usize) {
+pub fn take(cluster: &mut TestCluster, step: &RotationStep, n: usize) {
     let body = match step {
         RotationStep::Prepare { kind, .. } => {
             let name = format!("new{n}");
@@ -83,8 +85,13 @@ fn take(cluster: &mut TestCluster, step: &RotationStep, n: usize) {
     cluster.accept(server_actor(1), body);
 }
 
+pub fn progress_of(cluster: &TestCluster) -> Vec<AuthorityKindProgress> {
+    let replacement = cluster.state.replacement().unwrap();
+    replacement_progress(&cluster.state, replacement, false, cluster.timestamp())
+}
+
 fn phase(cluster: &TestCluster, kind: AuthorityKind) -> ReplacementPhase {
-    let parts = replacement_progress(&cluster.state, cluster.timestamp());
+    let parts = progress_of(cluster);
     parts.iter().find(|part| part.kind == kind).unwrap().phase
 }
 
@@ -112,7 +119,7 @@ fn an_authority_is_revoked_only_when_nobody_holds_anything_that_it_signed() {
     };
     assert_eq!(due(&cluster), std::slice::from_ref(&activate));
     take(&mut cluster, &activate, 0);
-    let parts = replacement_progress(&cluster.state, cluster.timestamp());
+    let parts = progress_of(&cluster);
     assert_eq!(
         (parts[0].agents_total, parts[0].agents_done),
         (1, 0),
@@ -127,7 +134,7 @@ fn an_authority_is_revoked_only_when_nobody_holds_anything_that_it_signed() {
     take(&mut cluster, &taint, 0);
     assert_eq!(phase(&cluster, X509), ReplacementPhase::Taint);
     cluster.sleep(20 * SECOND);
-    let parts = replacement_progress(&cluster.state, cluster.timestamp());
+    let parts = progress_of(&cluster);
     assert_eq!(parts[0].waiting_for, [spiffe_id_text(AGENT)]);
     assert_eq!((parts[0].agents_total, parts[0].agents_done), (1, 0));
     assert_eq!(due(&cluster), [], "the agent still has an SVID of x0");
@@ -170,7 +177,7 @@ fn an_agent_that_is_gone_holds_nothing_up_for_longer_than_its_svid_lives() {
     let mut cluster = tainted();
     cluster.sleep(20 * SECOND);
     assert_eq!(due(&cluster), []);
-    let expected = replacement_progress(&cluster.state, cluster.timestamp())[0].expected_completion;
+    let expected = progress_of(&cluster)[0].expected_completion;
     let ends = cluster.node(AGENT).svid_not_after_ms;
     assert!(expected.unix_millis() <= ends, "{expected}");
     cluster.now = ends + 1;

@@ -120,6 +120,7 @@ async fn start(
     let asked = wire::ReplaceAuthoritiesRequest {
         kinds: kinds.into_iter().map(i32::from).collect(),
         keep_old: args.keep_old,
+        deadline_seconds: 0,
     };
     let call = async |asked| client.replace_authorities(asked).await;
     let sent = send_with_approval_status(context, "rotate the authorities", asked, call).await;

@@ -14,12 +14,10 @@ use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
 use mintmark_proto::mintmark::state::v1::{AuthorityState, Server};
 use mintmark_queries::explain::NearMatch;
-use mintmark_queries::replacement_progress::{
-    AuthorityKindProgress, ReplacementPhase, replacement_progress,
-};
 use mintmark_signer::authority::statement::trust_domain_pin;
 use mintmark_state::{State, missing_acknowledgements};
 
+use super::rotation_status::RotationView;
 use crate::cluster::witnesses;
 use crate::health::{clock_offset_ms, clock_state_name};
 use crate::request::error::ApiError;
@@ -37,7 +35,7 @@ const AGENTS_MAX: usize = 10_000;
 /// Maximum banned agents per entry.
 const BANNED_AGENTS_MAX: usize = 10;
 /// Maximum agents listed in a status.
-const LISTED_AGENTS_MAX: usize = 100;
+pub(super) const LISTED_AGENTS_MAX: usize = 100;
 
 /// Status information that is local to this server.
 #[derive(Debug)]
@@ -91,6 +89,15 @@ impl LocalStatus {
         };
         let mut reported = health.replication.iter();
         reported.find(|one| one.node_id == node_id).copied()
+    }
+
+    fn rotation_view<'a>(&'a self, state: &'a State) -> RotationView<'a> {
+        RotationView {
+            state,
+            connected_agents: self.connected_agents(),
+            reachable_members: &self.reachable_members,
+            now: self.now,
+        }
     }
 
     /// Counts the agents that have a stream to a reachable server.
@@ -161,6 +168,7 @@ pub(super) fn cluster_status(
     let (unconfirmed, overdue) = state.unconfirmed_and_overdue_emergencies();
     let key = state.trust_domain_key();
     let pin = key.and_then(|key| trust_domain_pin(&key.certificate).ok());
+    let rotation = local_status.rotation_view(state);
     wire::Status {
         role: role_name(raft.role).to_owned(),
         term: raft.term,
@@ -191,7 +199,8 @@ pub(super) fn cluster_status(
         overdue_confirmations: u32::try_from(overdue).unwrap_or(u32::MAX),
         backup_problem: local_status.backup_problem.clone(),
         other_parts: local_status.servers_in_other_epochs.clone(),
-        replacement: replacement_status(state, local_status.now),
+        replacement: rotation.last_replacement(),
+        compromise: rotation.compromise(),
         data_key_version: state.data_key_version(),
         data_key_outdated: state.may_data_key_be_exposed(),
         trust_domain_key_outdated: state.may_trust_domain_key_be_exposed(),
@@ -209,39 +218,6 @@ pub(super) fn cluster_status(
         streaming_agents,
         connected_agents: local_status.connected_agents().min(streaming_agents),
         ..issuance_status(state, raft, local_status)
-    }
-}
-
-/// Returns the progress of the last authority replacement.
-pub(super) fn replacement_status(state: &State, now: Timestamp) -> Option<wire::Replacement> {
-    let replacement = state.replacement()?;
-    let parts = replacement_progress(state, now).into_iter();
-    Some(wire::Replacement {
-        started_at_ms: replacement.started_at_ms,
-        ended_at_ms: replacement.ended_at_ms,
-        keep_old: replacement.keep_old,
-        paused: replacement.paused,
-        aborted: replacement.aborted,
-        parts: parts.map(part).collect(),
-    })
-}
-
-fn part(part: AuthorityKindProgress) -> wire::replacement::Part {
-    let phase = match part.phase {
-        ReplacementPhase::Prepare => wire::replacement::Phase::Prepare,
-        ReplacementPhase::Activate => wire::replacement::Phase::Activate,
-        ReplacementPhase::Taint => wire::replacement::Phase::Taint,
-        ReplacementPhase::Done => wire::replacement::Phase::Done,
-    };
-    wire::replacement::Part {
-        kind: part.kind.into(),
-        phase: phase.into(),
-        successor: part.successor.unwrap_or_default(),
-        replaced: part.outgoing_authority_ids,
-        agents: part.agents_total as u64,
-        agents_done: part.agents_done as u64,
-        waiting_for: part.waiting_for,
-        expected_by_ms: part.expected_completion.unix_millis(),
     }
 }
 

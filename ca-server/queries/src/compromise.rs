@@ -1,0 +1,84 @@
+//! What remains to be done after `cluster remove --compromised`.
+//!
+//! The response has no record of its own. It follows from the time of the compromise, so any leader continues it, and
+//! it cannot be paused or aborted.
+
+use std::time::Duration;
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityKind, Replacement};
+use mintmark_state::{ROTATED_KINDS, State, is_pending_or_in_bundle};
+
+/// How long the response takes at most, given a quorum.
+const RESPONSE_TIME: Duration = Duration::from_secs(300);
+
+/// How long the replacement of the trust-domain key waits for a server that is down.
+const SERVER_WAIT: Duration = Duration::from_secs(210);
+
+/// Returns true if the cluster must now replace and revoke this authority. That starts once the compromised server has
+/// left, because until then it would also receive the new keys.
+pub(crate) fn must_revoke(state: &State, authority: &Authority) -> bool {
+    state.is_authority_compromised(authority) && !state.servers().any(|server| server.compromised)
+}
+
+/// Describes the response as a replacement of all kinds, while any compromised authority remains.
+#[must_use]
+pub fn unfinished_response(state: &State) -> Option<Replacement> {
+    let started_at_ms = state.last_compromise_time()?.unix_millis();
+    let remains =
+        |one: &Authority| state.is_authority_compromised(one) && is_pending_or_in_bundle(one);
+    state.all_authorities().any(remains).then(|| Replacement {
+        kinds: ROTATED_KINDS.map(i32::from).to_vec(),
+        started_at_ms,
+        ..Replacement::default()
+    })
+}
+
+/// Returns until when workloads accept a compromised intermediate because its upstream root is still in the bundle.
+#[must_use]
+pub fn trusted_through_root_until(state: &State, now: Timestamp) -> Option<Timestamp> {
+    let bundle = state.trust_bundle()?;
+    let is_trusted = |root: &Vec<u8>| bundle.x509.iter().any(|one| one.certificate == *root);
+    state
+        .authorities(AuthorityKind::X509)
+        .filter(|one| state.is_authority_compromised(one))
+        .filter(|one| one.upstream_chain.last().is_some_and(is_trusted))
+        .map(|one| Timestamp::from_unix_millis(one.not_after_ms))
+        .max()
+        .filter(|until| now < *until)
+}
+
+/// Returns the agents that know only compromised keys, and therefore cannot authenticate the servers.
+#[must_use]
+pub fn stranded_agents(state: &State) -> Vec<&AttestedNode> {
+    let Some(compromised_at) = state.last_compromise_time() else {
+        return Vec::new();
+    };
+    let is_successor =
+        |one: &&Authority| !state.is_authority_compromised(one) && one.activated_at_ms != 0;
+    let Some(successor) = state.authorities(AuthorityKind::X509).find(is_successor) else {
+        return Vec::new();
+    };
+    // Once the first successor has been pruned, agents that went offline later must not be included.
+    let ended_ms = compromised_at.saturating_add(RESPONSE_TIME).unix_millis();
+    let cut_off_ms = successor.activated_at_ms.min(ended_ms);
+    let is_stranded = |node: &&AttestedNode| {
+        !node.banned
+            && node.acknowledged_bundle_sequence < successor.published_sequence
+            && node.last_issued_at_ms.max(node.attested_at_ms) < cut_off_ms
+    };
+    state.agent_records().filter(is_stranded).collect()
+}
+
+/// Returns a server that has blocked the replacement of the trust-domain key for too long. Without the old key, it
+/// could never authenticate its peers again, so the only way to skip it is to remove it.
+pub(crate) fn overdue_server(state: &State, now: Timestamp) -> Option<u64> {
+    let confirmed = &state.trust_domain_key_change()?.done_by;
+    let deadline = state.last_compromise_time()?.saturating_add(SERVER_WAIT);
+    let voters = || state.servers().filter(|server| !server.non_voter);
+    let ready = voters().filter(|server| confirmed.contains(&server.node_id));
+    let is_safe =
+        ready.count() > voters().count() / 2 && !state.servers().any(|server| server.leaving);
+    let server = state.servers_pending_key_change().next()?;
+    (deadline <= now && is_safe).then_some(server.node_id)
+}

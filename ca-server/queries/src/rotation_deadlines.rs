@@ -1,0 +1,87 @@
+//! How long a manual rotation, or the response to a compromise, waits for each party.
+//!
+//! Each step has its own deadline, counted from the previous step, so a late step does not use up the time of the next
+//! one. An agent that the activation skipped does not delay the revocation as well. After a compromise, the waits add up
+//! to less than five minutes.
+
+use std::time::Duration;
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority};
+use mintmark_state::State;
+
+use crate::compromise::must_revoke;
+
+/// How long a step of a manual rotation waits by default. This allows for a reboot.
+const DEFAULT_WAIT: Duration = Duration::from_secs(120);
+/// How long a compromised authority keeps signing after its successor is published. This is twice an agent's longest
+/// backoff.
+const COMPROMISE_ACTIVATION_WAIT: Duration = Duration::from_secs(60);
+/// How long a compromised authority stays trusted after it is superseded and tainted.
+pub(crate) const COMPROMISE_REVOCATION_WAIT: Duration = Duration::from_secs(180);
+/// Maximum period over which a compromised authority's SVIDs are renewed, which leaves a minute for retries.
+pub(crate) const COMPROMISE_SPREAD_MAX: Duration = Duration::from_secs(120);
+
+/// Returns how long a step in the replacement of `outgoing` waits for agents and servers.
+pub(crate) fn step_wait(state: &State, outgoing: &Authority) -> Duration {
+    match state.running_replacement().map(|one| one.deadline_seconds) {
+        _ if must_revoke(state, outgoing) => COMPROMISE_ACTIVATION_WAIT,
+        None | Some(0) => DEFAULT_WAIT,
+        Some(seconds) => Duration::from_secs(seconds),
+    }
+}
+
+/// Returns when a successor that was published at this time stops waiting for acknowledgements, or `None` if only the
+/// schedule limits the wait.
+pub(crate) fn activation_deadline(
+    state: &State,
+    active: &Authority,
+    published: Timestamp,
+) -> Option<Timestamp> {
+    // Older formats can skip agents only by tainting the active authority, which `keep_old` rules out.
+    let keeps_old = state.running_replacement().is_some_and(|one| one.keep_old);
+    let can_skip = !keeps_old || state.may_skip_parties(active);
+    (must_revoke(state, active) || state.should_replace_authority(active) && can_skip)
+        .then(|| published.saturating_add(step_wait(state, active)))
+}
+
+/// Returns when the revocation of a tainted authority stops waiting for renewals. They are scheduled to end at
+/// `renewed_by`.
+pub(crate) fn revocation_deadline(
+    state: &State,
+    old: &Authority,
+    renewed_by: Timestamp,
+) -> Timestamp {
+    // An operator may have tainted it long before there was a successor to renew from.
+    let activations = state.authorities(old.kind()).map(|one| one.activated_at_ms);
+    let superseded_ms = activations
+        .filter(|at_ms| *at_ms > old.activated_at_ms)
+        .min();
+    let start = Timestamp::from_unix_millis(old.tainted_at_ms.max(superseded_ms.unwrap_or(0)));
+    match state.last_compromise_time() {
+        Some(at) if must_revoke(state, old) => {
+            start.max(at).saturating_add(COMPROMISE_REVOCATION_WAIT)
+        }
+        _ => start.max(renewed_by).saturating_add(step_wait(state, old)),
+    }
+}
+
+/// Returns the agents whose renewals the revocation of a tainted X.509 authority still waits for.
+///
+/// Agents that poll cannot report renewals, so the deadline does not apply to them: their silence does not mean that
+/// they are offline.
+pub(crate) fn awaited_renewals<'a>(
+    state: &'a State,
+    old: &'a Authority,
+    deadline: Timestamp,
+    now: Timestamp,
+) -> impl Iterator<Item = &'a AttestedNode> {
+    let overdue = state.active_authority(old.kind()).filter(|active| {
+        now.since(Timestamp::from_unix_millis(active.published_at_ms)) >= step_wait(state, old)
+    });
+    let sequence_min = overdue.map_or(0, |active| active.published_sequence);
+    state
+        .agents_with_svids_signed_by(old, now)
+        .filter(move |node| node.acknowledged_bundle_sequence >= sequence_min)
+        .filter(move |node| now < deadline || !node.streams)
+}

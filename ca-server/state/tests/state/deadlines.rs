@@ -1,0 +1,162 @@
+//! Rotations and the response to a compromise, while nodes are offline.
+
+use std::collections::BTreeSet;
+
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{RaiseFormat, Refusal, RemoveServer, ReplaceAuthorities};
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState};
+use mintmark_queries::compromise::{stranded_agents, unfinished_response};
+use mintmark_queries::replacement_progress::replacement_progress;
+use mintmark_queries::rotation::{RotationStep, due_steps};
+use mintmark_state::testing::*;
+use mintmark_state::{FORMAT_GUARDS, FORMAT_ROTATION_DEADLINES, State};
+
+use crate::replacement::{progress_of, replaced_everything, take};
+
+const ONLINE: &str = "/spire/agent/test/a";
+const FORMATS: [u32; 2] = [FORMAT_GUARDS, FORMAT_ROTATION_DEADLINES];
+
+fn fleet(format: u32, offline: usize) -> TestCluster {
+    let mut cluster = TestCluster::with_authorities();
+    cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    for number in 0..offline {
+        cluster.join(&format!("/spire/agent/test/off-{number}"), &["node:off"]);
+    }
+    cluster.sleep(1_000);
+    cluster
+}
+
+fn rotate(deadline_seconds: u64, keep_old: bool) -> Body {
+    Body::ReplaceAuthorities(ReplaceAuthorities {
+        kinds: vec![AuthorityKind::X509.into()],
+        keep_old,
+        deadline_seconds,
+    })
+}
+
+fn compromise() -> Body {
+    Body::RemoveServer(RemoveServer {
+        node_id: 0,
+        compromised: true,
+    })
+}
+
+fn renews(cluster: &TestCluster) -> Body {
+    replaced_everything(cluster, ONLINE)
+}
+
+fn never_renews(cluster: &TestCluster) -> Body {
+    acknowledge(ONLINE, cluster.state.bundle_sequence())
+}
+
+fn polls(cluster: &TestCluster) -> Body {
+    acknowledge_bundle_streaming(ONLINE, cluster.state.bundle_sequence(), false)
+}
+
+/// Acts as the rotation job and the online agent. Returns the seconds until the end, if it comes within the limit.
+fn run(cluster: &mut TestCluster, agent: fn(&TestCluster) -> Body, limit: i64) -> Option<i64> {
+    for second in 0..limit {
+        if cluster.state.running_replacement().is_none()
+            && unfinished_response(&cluster.state).is_none()
+        {
+            return Some(second);
+        }
+        cluster.sleep(1_000);
+        let report = agent(cluster);
+        cluster.accept(server_actor(1), report);
+        for step in due_steps(&cluster.state, 1, cluster.timestamp()) {
+            if step != RotationStep::TrustDomainKey {
+                let key = cluster.state.all_authorities().count();
+                take(cluster, &step, key);
+            }
+        }
+    }
+    None
+}
+
+fn is_revoked(cluster: &TestCluster, id: &str) -> bool {
+    cluster.state.authority(id).unwrap().state() == AuthorityState::Revoked
+}
+
+#[test]
+fn a_compromise_ends_with_every_key_revoked_although_a_node_is_offline() {
+    for format in FORMATS {
+        let mut cluster = fleet(format, 1);
+        let pending = cluster.prepare("x1", AuthorityKind::X509, 2);
+        cluster.accept(server_actor(1), pending);
+        cluster.accept(local_actor(), compromise());
+        assert_eq!(run(&mut cluster, renews, 55), None);
+        assert!(stranded_agents(&cluster.state).is_empty());
+        assert!(run(&mut cluster, renews, 30).is_some());
+        assert!(["x0", "x1", "j0"].iter().all(|id| is_revoked(&cluster, id)));
+        let stranded = stranded_agents(&cluster.state);
+        assert_eq!(stranded, [&cluster.node("/spire/agent/test/off-0")]);
+    }
+}
+
+#[test]
+fn a_compromise_gives_slow_agents_three_minutes_and_no_more() {
+    for agent in [never_renews, polls] {
+        let mut cluster = fleet(FORMAT_ROTATION_DEADLINES, 1);
+        cluster.accept(local_actor(), compromise());
+        let took = run(&mut cluster, agent, 300).unwrap();
+        assert!(took >= 240, "{took}");
+    }
+}
+
+#[test]
+fn the_audit_log_names_every_skipped_node() {
+    for start in [compromise(), rotate(10, false), rotate(10, true)] {
+        let mut cluster = fleet(FORMAT_ROTATION_DEADLINES, 50);
+        cluster.accept(local_actor(), start);
+        run(&mut cluster, renews, 90).unwrap();
+        let leaves = cluster.decoded_leaves().into_iter();
+        let named: BTreeSet<String> = leaves.flat_map(|leaf| leaf.missing).collect();
+        assert_eq!(named.len(), 50);
+        assert!(named.iter().all(|name| name.contains("/off-")));
+    }
+}
+
+#[test]
+fn a_rotation_ends_when_its_forecast_says() {
+    for (format, offline) in [(FORMATS[0], 1), (FORMATS[1], 1), (FORMATS[1], 0)] {
+        let mut cluster = fleet(format, offline);
+        cluster.accept(local_actor(), rotate(0, false));
+        let (state, now) = (&cluster.state, cluster.timestamp());
+        let parts = replacement_progress(state, state.replacement().unwrap(), offline > 0, now);
+        let forecast = (parts[0].expected_completion.unix_millis() - cluster.now) / 1_000;
+        let took = run(&mut cluster, renews, 150).unwrap();
+        assert!(took.abs_diff(forecast) <= 5, "{took} s, not {forecast} s");
+        assert!(is_revoked(&cluster, "x0"));
+    }
+}
+
+#[test]
+fn a_rotation_skips_an_agent_that_stops_halfway_but_not_one_that_polls() {
+    let took = |agent: fn(&TestCluster) -> Body| {
+        let mut cluster = fleet(FORMAT_ROTATION_DEADLINES, 0);
+        cluster.accept(local_actor(), rotate(20, false));
+        run(&mut cluster, agent, 60)
+    };
+    assert!(took(never_renews).unwrap() >= 35);
+    assert_eq!(took(polls), None);
+}
+
+#[test]
+fn a_stalled_rotation_from_before_the_upgrade_can_be_given_a_deadline() {
+    let mut cluster = fleet(FORMAT_GUARDS, 1);
+    cluster.refuse(local_actor(), rotate(10, true), Refusal::Format);
+    cluster.accept(local_actor(), rotate(0, true));
+    assert_eq!(run(&mut cluster, renews, 20), None);
+    assert!(!progress_of(&cluster)[0].is_stalled);
+    assert_eq!(run(&mut cluster, renews, 20), None);
+    assert!(progress_of(&cluster)[0].is_stalled);
+
+    let format = FORMAT_ROTATION_DEADLINES;
+    cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    cluster.refuse(local_actor(), rotate(10, false), Refusal::ReplacementRuns);
+    cluster.accept(local_actor(), rotate(10, true));
+    cluster.state = State::decode(&cluster.state.encode()).unwrap();
+    assert_eq!(run(&mut cluster, renews, 5), Some(1));
+    assert!(!cluster.state.authority("x0").unwrap().tainted);
+}
