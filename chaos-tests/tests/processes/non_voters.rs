@@ -52,7 +52,11 @@ fn a_frozen_non_voter_is_reported_at_once_and_holds_up_a_rotation_until_it_is_re
     let blocked = wait::wait_until("the rotation names the server", WAIT_MAX, || {
         Some(rotation()).filter(|shown| shown.contains("no response from edge"))
     });
-    assert!(!blocked.contains("to finish by"), "{blocked}");
+    assert!(
+        blocked.contains("edge (server/2, unreachable)"),
+        "{blocked}"
+    );
+    assert!(blocked.contains("; deadline "), "{blocked}");
     voter.runs(blocked.split('`').nth(1).unwrap());
     wait::wait_until("the rotation continues", WAIT_MAX, || {
         (!rotation().contains("server/2")).then_some(())

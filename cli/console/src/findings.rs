@@ -4,14 +4,17 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use maud::{Markup, html};
+use mintmark_cli_common::party_names::PartyNames;
 use mintmark_client::failure::Failure;
 use mintmark_doctor::check_cluster;
+use mintmark_doctor::checks::rotation::unfinished_compromise;
 use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_html::components::{Tone, badge, panel, prose};
 use mintmark_html::relative_time::format_relative_time;
 use mintmark_html::table::{Cell, Table};
 use mintmark_html::text::{LengthLimit, count};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::cluster::v1::Status;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -110,6 +113,17 @@ pub async fn render_summary(
     })
 }
 
+/// Renders an unfinished compromise. It needs only the status, so unlike the other findings it is never deferred or
+/// cached.
+pub fn render_compromise_banner(status: &Status) -> Markup {
+    let names = PartyNames::new(None, &status.members);
+    html! {
+        @if let Some(finding) = unfinished_compromise(status, &names) {
+            div role="alert" { (panel("Unfinished compromise", html! {}, render_list(&[finding]))) }
+        }
+    }
+}
+
 pub async fn show_findings(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -151,5 +165,19 @@ fn render_list(findings: &[Finding]) -> Markup {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_banner_appears_only_during_a_compromise() {
+        let mut status = Status::default();
+        assert_eq!(render_compromise_banner(&status).into_string(), "");
+        status.trust_domain_key_outdated = true;
+        let banner = render_compromise_banner(&status).into_string();
+        assert!(banner.contains("Unfinished compromise") && banner.contains("critical"));
     }
 }

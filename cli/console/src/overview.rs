@@ -168,7 +168,10 @@ pub async fn show_overview(
     PageContent {
         summary: if operator.is_scoped() { scoped } else { "" }.to_owned(),
         panels: html! {
-            @if let Some(status) = &operator.status { (tiles(&key_figures(status, now))) }
+            @if let Some(status) = &operator.status {
+                (findings::render_compromise_banner(status))
+                (tiles(&key_figures(status, now)))
+            }
             div.overview { @for panel in panels { (panel) } }
         },
         ..PageContent::default()

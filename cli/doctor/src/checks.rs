@@ -15,6 +15,7 @@ pub mod members;
 mod notices;
 mod quorum;
 mod replication;
+pub mod rotation;
 mod token_issuers;
 
 use std::path::Path;
@@ -78,6 +79,7 @@ pub fn check_cluster<'a>(
             Ok(listed) => findings.extend(authorities::authority_findings(&listed, &status, now)),
             Err(failure) => findings.push(failed_request_finding(&failure, &restart)),
         }
+        findings.extend(rotation::findings(&channel, &status).await);
         findings.extend(token_issuers::findings(channel.clone()).await);
         findings.extend(federation::findings(channel, now).await);
         notices::add_cluster_notices(

@@ -12,13 +12,15 @@ use mintmark_client::failure::{Exit, Failure};
 use serde::Serialize;
 
 /// Findings that are the same on every server of a cluster.
-const CLUSTER_FINDING_IDS: [&str; 23] = [
+const CLUSTER_FINDING_IDS: [&str; 25] = [
     "emergency",
     "split",
     "lost-commits",
     "other-cluster",
     "compromise",
     "pins",
+    "rotation",
+    "stranded",
     "quorum",
     "servers",
     "agents",

@@ -1,6 +1,8 @@
 //! `mintmark authority`: lists, rotates, taints and revokes signing authorities.
 
 mod offline;
+pub mod pods;
+pub mod progress;
 mod rotate;
 
 use clap::{Subcommand, ValueEnum};
@@ -22,6 +24,7 @@ use mintmark_proto::mintmark::state::v1 as state;
 use mintmark_proto::mintmark::state::v1::AuthorityState as Life;
 use tonic::transport::Channel;
 
+use self::pods::{RootChange, pod_notices};
 use self::rotate::kind_name;
 use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
 
@@ -65,12 +68,15 @@ SVID that it signed. That takes less than a minute if all agents are connected. 
 is removed when the last token that it signed expires. If federation partners poll the bundle endpoint,
 the new authorities first wait until partners have fetched them, 15 minutes by default.
 
+Each step skips the agents and servers that miss its deadline. Workloads on a skipped node cannot
+authenticate until its agent reconnects.
+
 The rotation runs on the servers, so you can interrupt the command at any time. Run it again to see the
 progress. Minted SVIDs are not reissued.
 
 Examples:
   mintmark authority rotate --wait
-  mintmark authority rotate --kind x509
+  mintmark authority rotate --kind x509 --deadline 30s
   mintmark authority rotate --status
   mintmark authority rotate --abort")]
     Rotate(rotate::RotateArgs),
@@ -78,9 +84,10 @@ Examples:
     #[command(after_help = "\
 If the authority is active, the cluster prepares and activates another one. That takes a few seconds,
 during which no SVID of this kind is issued. SVIDs that the tainted authority signed stay valid until
-you revoke it, so nothing breaks while agents replace them.
+you revoke it, so workloads keep working while their agents replace them.
 
-The successor does not wait for federation partners, so they usually need a new invitation.
+The successor does not wait for federation partners, so they usually need a new invitation. Nor does it
+wait for Istio proxies and Pod Certificates: their connections can fail until they renew or restart.
 
 Under an offline CA, issuance stops until you import a successor. To avoid that, import one first.
 
@@ -183,7 +190,8 @@ pub async fn run(command: AuthorityCommand, context: &Context) -> Result<(), Fai
             rotate::run(&mut client, args, context).await
         }
         AuthorityCommand::Taint { id } => {
-            let authority = find_authority(&mut client, |one| one.id == id).await;
+            let known = known_authorities(&mut client).await;
+            let authority = known.iter().find(|one| one.id == id);
             if let Some(active) =
                 authority.filter(|one| one.state() == Life::Active && !one.foreign)
             {
@@ -192,7 +200,7 @@ pub async fn run(command: AuthorityCommand, context: &Context) -> Result<(), Fai
             let asked = wire::TaintAuthorityRequest { authority_id: id };
             let call = async |asked| client.taint_authority(asked).await;
             let done = send_with_approval(context, "taint the authority", asked, call).await?;
-            show(done.authority, after_taint, context)
+            show(done.authority, after_taint, &known, context)
         }
         AuthorityCommand::Revoke { id } => revoke(&mut client, id, context).await,
     }
@@ -203,12 +211,19 @@ async fn find_authority(
     client: &mut ClusterClient<Channel>,
     is_wanted: impl Fn(&state::Authority) -> bool,
 ) -> Option<state::Authority> {
+    known_authorities(client).await.into_iter().find(is_wanted)
+}
+
+/// Returns an empty list if the authorities cannot be looked up.
+async fn known_authorities(client: &mut ClusterClient<Channel>) -> Vec<state::Authority> {
     let request = wire::ListAuthoritiesRequest {};
     let listed = Consistency::Local.send_request("list the authorities", request, |request| {
         client.list_authorities(request)
     });
-    let mut authorities = listed.await.ok()?.authorities.into_iter();
-    authorities.find(is_wanted)
+    listed
+        .await
+        .map(|listed| listed.authorities)
+        .unwrap_or_default()
 }
 
 async fn revoke(
@@ -216,13 +231,14 @@ async fn revoke(
     id: String,
     context: &Context,
 ) -> Result<(), Failure> {
-    let before = find_authority(client, |one| one.id == id).await;
+    let known = known_authorities(client).await;
+    let before = known.iter().find(|one| one.id == id).cloned();
     let asked = wire::RevokeAuthorityRequest {
         authority_id: id.clone(),
     };
     let call = async |asked| client.revoke_authority(asked).await;
     let failure = match send_with_approval(context, "revoke the authority", asked, call).await {
-        Ok(done) => return show(done.authority, after_revoke, context),
+        Ok(done) => return show(done.authority, after_revoke, &known, context),
         Err(failure) => failure,
     };
     // If the revoked authority signed the requester's own session, the requester can no longer query the outcome of the
@@ -233,7 +249,7 @@ async fn revoke(
                 authority.set_state(Life::Revoked);
                 authority
             });
-            show(authority, after_own_revocation, context)
+            show(authority, after_own_revocation, &known, context)
         }
         _ => Err(failure),
     }
@@ -287,11 +303,15 @@ async fn prepare(
 fn show(
     authority: Option<state::Authority>,
     next: fn(&state::Authority) -> String,
+    known: &[state::Authority],
     context: &Context,
 ) -> Result<(), Failure> {
     let authority = authority
         .ok_or_else(|| invalid_response_error("the server's response contains no authority"))?;
-    let record = describe(&authority).and_lines([("next", next(&authority))]);
+    let mut record = describe(&authority).and_lines([("next", next(&authority))]);
+    if authority.kind() == state::AuthorityKind::X509 {
+        record = record.and_lines(pod_notices(known, RootChange::Forced, context.now()));
+    }
     context.output.print_record(&record)
 }
 

@@ -1,5 +1,6 @@
 //! `mintmark cluster`: members, roles, settings and authorities.
 
+mod compromise;
 mod migrate_kek;
 mod removal;
 pub mod settings;
@@ -39,8 +40,9 @@ A running server stops automatically, and its data cannot be used again. The clu
 authorities and the data key of its vault, because the removed server may still hold them. To replace
 a running server, add the new one first with `mintmark token server`.
 
-If the server was compromised, add --compromised to also rotate the trust domain key, which authenticates
-servers. This also works after the server has been removed. See docs/runbooks/compromise.md.
+If the server was compromised, add --compromised to also revoke every key that it held, within five
+minutes. Nodes that are offline meanwhile need the new pin, and a server that stays down is removed too.
+This also works after the server has been removed. See docs/runbooks/compromise.md.
 
 If a server is only temporarily down, restart it instead. The command fails if the remaining reachable servers would not
 form a quorum.
@@ -48,7 +50,7 @@ form a quorum.
 Examples:
   mintmark cluster status
   mintmark cluster remove 3
-  mintmark cluster remove 3 --compromised")]
+  mintmark cluster remove 3 --compromised --wait")]
     Remove(RemoveArgs),
     /// Finish an upgrade now, instead of a day after the last server was upgraded.
     #[command(after_help = "\

@@ -23,7 +23,7 @@ pub fn authority_findings(
 ) -> Vec<Finding> {
     vec![
         rotation(authority_list, now),
-        tainted(authority_list),
+        tainted(authority_list, status),
         development(authority_list, status),
     ]
 }
@@ -111,7 +111,7 @@ fn rotation(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
         .fix(fix)
 }
 
-fn tainted(listed: &ListAuthoritiesResponse) -> Finding {
+fn tainted(listed: &ListAuthoritiesResponse, status: &Status) -> Finding {
     let is_trusted = |one: &&Authority| {
         use AuthorityState::{Active, Old, Published};
         one.tainted && matches!(one.state(), Published | Active | Old)
@@ -126,6 +126,10 @@ fn tainted(listed: &ListAuthoritiesResponse) -> Finding {
     )
     .with_reason("an attacker with its key can forge SVIDs until you revoke it")
     .fix(match tainted.state() {
+        // Revoking it by hand would cut off the workloads that have not been renewed yet.
+        _ if super::rotation::will_withdraw(status, &tainted.id) => {
+            "wait: the cluster withdraws it once its SVIDs are replaced".to_owned()
+        }
         AuthorityState::Old => format!("mintmark authority revoke {}", tainted.id),
         _ => "wait until the next authority is active, then revoke this one".to_owned(),
     })

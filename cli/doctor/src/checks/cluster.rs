@@ -34,8 +34,6 @@ pub fn cluster_findings(
         Some(backup(status, now)),
         restore(status),
         Some(witnesses(status)),
-        Some(compromise(status)),
-        Some(pins(status)),
         Some(release_finding(
             DaemonRole::Server,
             &status.version,
@@ -130,36 +128,6 @@ fn restore(status: &Status) -> Option<Finding> {
     Some(finding)
 }
 
-fn compromise(status: &Status) -> Finding {
-    if !status.trust_domain_key_outdated {
-        return Finding::ok(
-            "compromise",
-            "the trust-domain key is not marked as compromised",
-        );
-    }
-    // List only unreachable servers, since the reachable servers will catch up shortly.
-    let waits_for = &status.trust_domain_key_waits_for;
-    let down = status.members.iter().filter(|one| one.silent);
-    let down = down.map(|one| one.name.as_str());
-    let down: Vec<&str> = down
-        .filter(|one| waits_for.iter().any(|name| name == one))
-        .collect();
-    let finding = Finding::new(
-        "compromise",
-        Severity::Critical,
-        "the trust-domain key has not been replaced yet",
-    )
-    .with_reason("an attacker who compromised the removed server can still impersonate a server");
-    if down.is_empty() {
-        finding.fix("wait a minute: the servers replace it automatically, and retry on failure")
-    } else {
-        finding.fix(format!(
-            "start {}; to replace a server whose disk is permanently lost, see docs/runbooks/lost-disk.md",
-            down.join(", ")
-        ))
-    }
-}
-
 fn witnesses(status: &Status) -> Finding {
     let found = status.witnesses.clone().unwrap_or_default();
     let settings = found.settings.clone().unwrap_or_default();
@@ -227,23 +195,6 @@ fn has_quorum(witnesses: &Witnesses) -> bool {
         .iter()
         .filter(|it| it.problem.is_empty());
     there.count() as u64 >= witnesses.quorum_size.max(1)
-}
-
-fn pins(status: &Status) -> Finding {
-    let Some(first) = status.outdated_pins.first() else {
-        return Finding::ok("pins", "no agent has reported an outdated pin");
-    };
-    let more = match status.outdated_pins.len() {
-        1 => String::new(),
-        count => format!(" and {} others", count.saturating_sub(1)),
-    };
-    let pin = hex::encode(&status.trust_domain_key_pin);
-    let what = format!("the configuration of {first}{more} pins an earlier trust-domain key");
-    Finding::new("pins", Severity::Warning, what)
-        .with_reason("an agent with an outdated pin cannot reconnect if its bundle expires during an outage")
-        .fix(format!(
-            "set trust_domain_key = \"{pin}\" in its configuration, replacing the old pin, and restart it"
-        ))
 }
 
 fn upgrade(status: &Status) -> Finding {
@@ -362,14 +313,6 @@ mod tests {
         );
         assert_eq!(found(|s| s.understood_format = 3), [("upgrade", Info)]);
         assert_eq!(found(|s| s.backed_up_at_ms = 0), [("backup", Warning)]);
-        assert_eq!(
-            found(|s| s.trust_domain_key_outdated = true),
-            [("compromise", Critical)]
-        );
-        assert_eq!(
-            found(|s| s.outdated_pins = vec!["spiffe://example.org/a".to_owned()]),
-            [("pins", Warning)]
-        );
         assert_eq!(
             found(|s| s.backed_up_at_ms = -i64::MAX / 2),
             [("backup", Warning)]

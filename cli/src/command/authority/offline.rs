@@ -75,5 +75,5 @@ pub async fn import(channel: Channel, args: &ImportArgs, context: &Context) -> R
          only the cluster has its key"
             .to_owned()
     };
-    super::show(done.authority, next, context)
+    super::show(done.authority, next, &[], context)
 }

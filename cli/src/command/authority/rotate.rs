@@ -2,17 +2,19 @@
 //!
 //! The rotation is performed by the cluster, so the command can be interrupted and rerun at any time.
 
-use std::time::Duration;
-
 use clap::{Args, ValueEnum};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
+use mintmark_cli_common::party_names::PartyNames;
 use mintmark_cli_common::record;
+use mintmark_cli_common::rotation_progress::{awaited_parties, describe_step, phase_name};
 use mintmark_client::approvals::{send_with_approval, send_with_approval_status};
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure, invalid_response_error};
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::control_replacement_request::Order;
@@ -20,17 +22,11 @@ use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::transport::Channel;
 
-/// Error code reported when no server is reachable. The rotation itself continues.
-const SERVERS_UNREACHABLE_CODE: &str = "MM-3540";
+use super::pods::{RootChange, fetch_pod_notices};
+use super::progress::{ProgressWatch, fetch_status, poll_status};
+
 /// The rotation was aborted while the command was waiting for it.
 const ABORTED_CODE: &str = "MM-3541";
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of consecutive polling failures. This allows enough time for the cluster to recover from losing its
-/// leader.
-const FAILURES_MAX: u32 = 60;
-/// Maximum number of parties named in a progress line.
-const NAMED_MAX: usize = 3;
 
 /// Arguments of `mintmark authority rotate`.
 #[derive(Debug, Args)]
@@ -42,6 +38,9 @@ pub struct RotateArgs {
     /// revoking them.
     #[arg(long)]
     keep_old: bool,
+    /// Skip agents and servers that delay a step for this long. Also applies to a running rotation. The default is 2m.
+    #[arg(long, value_name = "DURATION", conflicts_with_all = ["status", "pause", "abort"])]
+    deadline: Option<DurationText>,
     /// Show progress until the rotation finishes.
     #[arg(long)]
     wait: bool,
@@ -117,10 +116,15 @@ async fn start(
         AuthorityKindsArg::Jwt => vec![AuthorityKind::Jwt],
         AuthorityKindsArg::All => Vec::new(),
     };
+    // 0 would select the default, instead of being refused as too short.
+    let deadline_seconds = args
+        .deadline
+        .as_ref()
+        .map_or(0, |one| one.0.as_secs().max(1));
     let asked = wire::ReplaceAuthoritiesRequest {
         kinds: kinds.into_iter().map(i32::from).collect(),
         keep_old: args.keep_old,
-        deadline_seconds: 0,
+        deadline_seconds,
     };
     let call = async |asked| client.replace_authorities(asked).await;
     let sent = send_with_approval_status(context, "rotate the authorities", asked, call).await;
@@ -128,7 +132,11 @@ async fn start(
     if !answer.started && !was_approved {
         print_note("this rotation is already in progress; showing its status");
     }
-    answer.replacement.ok_or_else(malformed)
+    let replacement = answer.replacement.ok_or_else(malformed)?;
+    if deadline_seconds != 0 && replacement.deadline_seconds == 0 {
+        print_note("warning: this server runs an older release, and ignored --deadline");
+    }
+    Ok(replacement)
 }
 
 async fn status(client: &mut ClusterClient<Channel>) -> Result<Option<wire::Replacement>, Failure> {
@@ -143,46 +151,27 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
          --status`, or abort it\nwith `mintmark authority rotate --abort`",
     );
     let started = first.started_at_ms;
-    let (mut now, mut failures) = (first, 0);
-    let mut told: Vec<String> = Vec::new();
+    let (mut now, mut watch) = (first, ProgressWatch::default());
     while now.ended_at_ms == 0 {
-        let lines = progress(&now);
-        for line in lines.iter().filter(|line| !told.contains(line)) {
-            print_note(line);
-        }
-        told = lines;
-        tokio::time::sleep(POLL_INTERVAL).await;
-        match look(context).await {
-            Ok(Some(next)) if next.started_at_ms == started => (now, failures) = (next, 0),
-            Ok(Some(next)) if next.started_at_ms > started => {
+        let (channel, status) = poll_status(context).await?;
+        match status.replacement {
+            Some(next) if next.started_at_ms == started => now = next,
+            Some(next) if next.started_at_ms > started => {
                 return Err(ended_otherwise(
                     "the rotation has ended, and another one was started",
                 ));
             }
             // This server is not yet aware of the rotation.
-            Ok(_) => {}
-            Err(_) if failures < FAILURES_MAX => failures += 1,
-            Err(failure) => {
-                let what = "no server reports the rotation's progress";
-                let next = "the rotation resumes when the cluster has a quorum: see `mintmark cluster status`, \
-                     then `mintmark authority rotate --status`";
-                return Err(
-                    Failure::new(SERVERS_UNREACHABLE_CODE, Exit::Unavailable, what)
-                        .with_reason(failure.reason())
-                        .with_next_step(next),
-                );
-            }
+            _ => {}
+        }
+        if now.ended_at_ms == 0 {
+            watch.print_rotation(&channel, &status.members, &now).await;
         }
     }
     if now.aborted {
         return Err(ended_otherwise("the rotation was aborted"));
     }
     show(&now, context).await
-}
-
-async fn look(context: &Context) -> Result<Option<wire::Replacement>, Failure> {
-    let channel = context.args.connect_server(&context.host).await?;
-    status(&mut ClusterClient::new(channel)).await
 }
 
 fn ended_otherwise(how: &str) -> Failure {
@@ -199,31 +188,34 @@ fn malformed() -> Failure {
 }
 
 /// Returns the unreachable servers that are blocking a running rotation.
-async fn blocking_servers(replacement: &wire::Replacement, context: &Context) -> Vec<wire::Member> {
-    if state_name(replacement) != "running" {
-        return Vec::new();
-    }
-    // The rotation status has already been fetched, so it is still displayed if this request fails.
-    let Ok(channel) = context.args.connect_server(&context.host).await else {
-        return Vec::new();
-    };
-    let mut client = ClusterClient::new(channel);
-    let status = send_request(
-        "get the status",
-        client.get_status(wire::GetStatusRequest {}),
-    )
-    .await;
-    let mut members = status.map(|status| status.members).unwrap_or_default();
+fn blocking_servers(
+    replacement: &wire::Replacement,
+    mut members: Vec<wire::Member>,
+) -> Vec<wire::Member> {
+    let is_running = state_name(replacement) == "running";
     members.retain(|member| {
         let name = format!("server/{}", member.node_id);
         let mut parts = replacement.parts.iter();
-        member.silent && parts.any(|part| part.waiting_for.contains(&name))
+        is_running && member.silent && parts.any(|part| part.waiting_for.contains(&name))
     });
     members
 }
 
 async fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failure> {
-    let blocking = Box::pin(blocking_servers(replacement, context)).await;
+    let (mut names, mut blocking, mut pods) = (PartyNames::default(), Vec::new(), Vec::new());
+    // The rotation status has already been fetched, so it is still displayed if this request fails.
+    if let Ok((channel, status)) = Box::pin(fetch_status(context)).await {
+        names = PartyNames::fetch(&channel, &status.members, &awaited_parties(replacement)).await;
+        blocking = blocking_servers(replacement, status.members);
+        let mut parts = replacement.parts.iter();
+        let is_withdrawn =
+            parts.any(|part| part.kind() == AuthorityKind::X509 && part.phase() == Phase::Done);
+        if is_withdrawn && !replacement.keep_old {
+            let since = Timestamp::from_unix_millis(replacement.ended_at_ms);
+            let change = RootChange::Rotated((replacement.ended_at_ms != 0).then_some(since));
+            pods = fetch_pod_notices(channel, change, context).await;
+        }
+    }
     let blocked_by: Vec<&str> = blocking.iter().map(|one| one.name.as_str()).collect();
     let state = state_name(replacement);
     let parts = replacement.parts.iter();
@@ -235,22 +227,30 @@ async fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), 
         "parts": Vec::from_iter(parts.clone().map(describe_part));
         "blocked_by": blocked_by => omit_empty;
     };
-    let progress = parts
-        .clone()
-        .map(|part| (kind_name(part.kind()), doing(part, replacement)));
+    let progress = parts.clone().map(|part| {
+        (
+            kind_name(part.kind()),
+            describe_step(part, replacement, &names),
+        )
+    });
+    let has_deadline = parts.clone().any(|part| part.deadline_ms != 0);
+    let end = parts.map(|part| part.expected_by_ms).max();
+    let end = end.filter(|_| state == "running").map(format_unix_millis);
+    let expected = end.map(|end| format!("to finish by {end}"));
     let (expected, next) = if let Some(wire::Member { name, node_id, .. }) = blocking.first() {
         let next = format!(
             "start {name}. Only if it is permanently lost, remove it: `mintmark cluster remove {node_id}`"
         );
-        let names = blocked_by.join(", ");
-        (Some(format!("unknown: no response from {names}")), next)
-    } else {
-        let end = parts.map(|part| part.expected_by_ms).max();
-        let end = end.filter(|_| state == "running").map(format_unix_millis);
+        let end = expected
+            .as_deref()
+            .filter(|_| has_deadline)
+            .unwrap_or("unknown");
         (
-            end.map(|end| format!("to finish by {end}")),
-            next(replacement),
+            Some(format!("{end}: no response from {}", blocked_by.join(", "))),
+            next,
         )
+    } else {
+        (expected, next(replacement))
     };
     let outlook = record! {
         _: expected => optional_label("expected");
@@ -258,7 +258,7 @@ async fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), 
     };
     context
         .output
-        .print_record(&record.and_lines(progress).and(outlook))
+        .print_record(&record.and_lines(progress).and(outlook).and_lines(pods))
 }
 
 fn describe_part(part: &Part) -> Record {
@@ -270,49 +270,10 @@ fn describe_part(part: &Part) -> Record {
         "agents": part.agents;
         "agents_done": part.agents_done;
         "waiting_for": part.waiting_for;
+        "waiting_count": part.waiting_count.max(part.waiting_for.len() as u64);
+        "deadline": format_optional_unix_millis(part.deadline_ms) => optional;
         "expected_by": format_unix_millis(part.expected_by_ms);
     }
-}
-
-/// Formats the progress, one line per kind of authority.
-fn progress(replacement: &wire::Replacement) -> Vec<String> {
-    let paused = if replacement.paused { " (paused)" } else { "" };
-    let line = |part: &Part| {
-        let doing = doing(part, replacement);
-        format!("{}{paused}  {doing}", kind_name(part.kind()))
-    };
-    replacement.parts.iter().map(line).collect()
-}
-
-/// Describes the current phase for one kind of authority, and what it is waiting for.
-fn doing(part: &Part, replacement: &wire::Replacement) -> String {
-    if replacement.aborted && part.phase() != Phase::Done {
-        return format!("stopped in phase {}", phase_name(part.phase()));
-    }
-    let done = format!("{} of {} agents", part.agents_done, part.agents);
-    let what = match part.phase() {
-        Phase::Prepare => "prepare: creating a new authority".to_owned(),
-        Phase::Activate => format!("activate: {done} trust the new authority"),
-        Phase::Taint if part.kind() == AuthorityKind::X509 => {
-            format!("taint: {done} have renewed the old authority's SVIDs")
-        }
-        Phase::Taint => format!(
-            "taint: the old authority's last token expires at {}",
-            format_unix_millis(part.expected_by_ms)
-        ),
-        Phase::Done if replacement.keep_old => "done: the new authority is active".to_owned(),
-        Phase::Done => "done: the old authority is no longer in use".to_owned(),
-        Phase::Unspecified => "unknown".to_owned(),
-    };
-    if part.waiting_for.is_empty() {
-        return what;
-    }
-    let named: Vec<_> = part.waiting_for.iter().take(NAMED_MAX).cloned().collect();
-    let more = match part.waiting_for.len().saturating_sub(NAMED_MAX) {
-        0 => "",
-        _ => " and others",
-    };
-    format!("{what}; waiting for {}{more}", named.join(", "))
 }
 
 fn next(replacement: &wire::Replacement) -> String {
@@ -346,16 +307,6 @@ fn state_name(replacement: &wire::Replacement) -> &'static str {
         one if one.ended_at_ms != 0 => "finished",
         one if one.paused => "paused",
         _ => "running",
-    }
-}
-
-fn phase_name(phase: Phase) -> &'static str {
-    match phase {
-        Phase::Unspecified => "unknown",
-        Phase::Prepare => "prepare",
-        Phase::Activate => "activate",
-        Phase::Taint => "taint",
-        Phase::Done => "done",
     }
 }
 

@@ -13,6 +13,7 @@ use mintmark_proto::mintmark::cluster::v1::{RemoveServerRequest, RemoveServerRes
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::transport::Channel;
 
+use super::compromise;
 use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
 
 /// Arguments of `mintmark cluster remove`.
@@ -21,9 +22,12 @@ pub struct RemoveArgs {
     /// Node ID of the server, from `mintmark cluster status`.
     #[arg(value_name = "NODE_ID", value_parser = clap::value_parser!(u64).range(1..))]
     node_id: u64,
-    /// Treat the server's keys as compromised, and also rotate the trust domain key.
+    /// Replace and revoke every key that the server held, without waiting for offline nodes.
     #[arg(long)]
     compromised: bool,
+    /// Show progress until the compromised keys are revoked.
+    #[arg(long, requires = "compromised")]
+    wait: bool,
     /// Remove the server even if too few other servers are reachable. It stops issuing immediately, and leaves the
     /// cluster once they are back online.
     #[arg(long)]
@@ -39,6 +43,7 @@ pub async fn run(
         node_id,
         compromised,
         force,
+        wait,
     } = *args;
     let change = match compromised {
         true => AuthorityChange::Compromise(AuthorityKind::X509),
@@ -52,22 +57,18 @@ pub async fn run(
     };
     let call = async |asked| client.remove_server(asked).await;
     let removed = send_with_approval(context, "remove the server", asked, call).await?;
-    let update_pins = (!removed.pinned_agents.is_empty()).then(|| {
-        format!(
-            "these agents pin the trust-domain key. Once `mintmark cluster status` shows a new `join pin`, set \
-             it as trust_domain_key in their configurations:\n{}",
-            removed.pinned_agents.join("\n")
-        )
-    });
-    context.output.print_record(&record! {
+    let steps = match compromised {
+        true => Box::pin(compromise::follow(node_id, &removed, wait, context)).await?,
+        false => vec![("next", outlook(&removed).to_owned())],
+    };
+    let record = record! {
         "node_id": node_id => label("removed"), text(format!("node {node_id}"));
-        "has_left": removed.has_left;
+        "has_left": removed.has_left || wait;
         "pinned_agents": removed.pinned_agents => omit_empty;
         "staying_voters": removed.staying_voters;
         _: quorum_warning(removed.staying_voters) => optional_label("left");
-        _: outlook(&removed, compromised) => label("next");
-        _: update_pins => optional_label("then");
-    })
+    };
+    context.output.print_record(&record.and_lines(steps))
 }
 
 /// Returns a warning if too few voters remain to tolerate a failure.
@@ -83,17 +84,12 @@ fn quorum_warning(voters: u32) -> Option<&'static str> {
     }
 }
 
-fn outlook(removed: &RemoveServerResponse, compromised: bool) -> &'static str {
-    match (removed.has_left, compromised) {
-        (true, true) => {
-            "rotate all authorities that it had access to: `mintmark authority rotate --wait`"
-        }
-        (true, false) => {
+fn outlook(removed: &RemoveServerResponse) -> &'static str {
+    match removed.has_left {
+        true => {
             "it was removed, and the cluster is rotating its authorities: see `mintmark authority list`. An \
              authority from an offline CA stays active until you import a successor"
         }
-        (false, _) => {
-            "it will be removed once a majority of the other servers is reachable: see `mintmark cluster status`"
-        }
+        false => compromise::NOT_LEFT_YET,
     }
 }

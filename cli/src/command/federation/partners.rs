@@ -24,20 +24,24 @@ pub enum AuthorityChange {
 
 /// Prints the effect of `change` on partners. This function never fails, so that it cannot delay an emergency response.
 pub async fn announce_to_operator(channel: Channel, change: AuthorityChange) {
+    if let Some(notice) = fetch_notice(channel, change).await {
+        print_note(&notice);
+    }
+}
+
+/// Describes the effect of `change` on partners, if there are any.
+pub async fn fetch_notice(channel: Channel, change: AuthorityChange) -> Option<String> {
     let mut client = FederationClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let request = wire::ListDomainsRequest::default();
     let listed = Consistency::Local.send_request("list the federations", request, |request| {
         client.list_domains(request)
     });
-    let notice = match listed.await {
+    match listed.await {
         Ok(listed) => notice(&listed, change),
         Err(failure) => Some(format!(
             "warning: the effect on federation partners was not checked: {}",
             failure.reason()
         )),
-    };
-    if let Some(notice) = notice {
-        print_note(&notice);
     }
 }
 
@@ -57,7 +61,7 @@ fn notice(listed: &wire::ListDomainsResponse, change: AuthorityChange) -> Option
         ),
         AuthorityChange::Compromise(AuthorityKind::X509) if !own.has_stable_anchor => format!(
             "warning: this cuts off federation partners: {partners}. They will reject new SVIDs, and keep trusting the \
-             compromised authority. After you have revoked it, {SEND_INVITATION}"
+             compromised authority. Once it is revoked, {SEND_INVITATION}"
         ),
         AuthorityChange::Compromise(_) => format!(
             "warning: federation partners may reject new SVIDs until their next fetch of the bundle: {partners}. They \

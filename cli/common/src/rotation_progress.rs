@@ -1,0 +1,59 @@
+//! Describes the pending step of a rotation, for `authority rotate`, `cluster remove` and `doctor`.
+
+use mintmark_client::time_format::format_unix_millis;
+use mintmark_proto::mintmark::cluster::v1::Replacement;
+use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
+use mintmark_proto::mintmark::state::v1::AuthorityKind;
+
+use crate::party_names::PartyNames;
+
+/// Returns the lists of parties that a rotation is waiting for.
+pub fn awaited_parties(replacement: &Replacement) -> Vec<&[String]> {
+    let running = replacement
+        .parts
+        .iter()
+        .filter(|_| replacement.ended_at_ms == 0);
+    running.map(|part| part.waiting_for.as_slice()).collect()
+}
+
+/// Describes the current phase for one kind of authority, and what it is waiting for.
+pub fn describe_step(part: &Part, replacement: &Replacement, names: &PartyNames) -> String {
+    if replacement.aborted && part.phase() != Phase::Done {
+        return format!("stopped in phase {}", phase_name(part.phase()));
+    }
+    let done = format!("{} of {} agents", part.agents_done, part.agents);
+    let mut text = match part.phase() {
+        Phase::Prepare => "prepare: creating a new authority".to_owned(),
+        Phase::Activate => format!("activate: {done} trust the new authority"),
+        Phase::Taint if part.kind() == AuthorityKind::X509 => {
+            format!("taint: {done} have renewed the old authority's SVIDs")
+        }
+        Phase::Taint => format!(
+            "taint: the old authority's tokens are accepted until {}",
+            format_unix_millis(part.expected_by_ms)
+        ),
+        Phase::Done if replacement.keep_old => "done: the new authority is active".to_owned(),
+        Phase::Done => "done: the old authority was withdrawn".to_owned(),
+        Phase::Unspecified => "unknown".to_owned(),
+    };
+    if !part.waiting_for.is_empty() {
+        text = format!(
+            "{text}; waiting for {}",
+            names.list(&part.waiting_for, part.waiting_count)
+        );
+    }
+    match part.deadline_ms {
+        0 => text,
+        at_ms => format!("{text}; deadline {}", format_unix_millis(at_ms)),
+    }
+}
+
+pub fn phase_name(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Unspecified => "unknown",
+        Phase::Prepare => "prepare",
+        Phase::Activate => "activate",
+        Phase::Taint => "taint",
+        Phase::Done => "done",
+    }
+}

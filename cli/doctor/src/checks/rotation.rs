@@ -1,0 +1,261 @@
+//! Checks for a stalled rotation, an unfinished compromise, and the nodes that a compromise left behind.
+
+use mintmark_cli_common::party_names::PartyNames;
+use mintmark_cli_common::rotation_progress::{awaited_parties, describe_step};
+use mintmark_client::time_format::format_unix_millis;
+use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
+use mintmark_proto::mintmark::cluster::v1::{Replacement, Status};
+use mintmark_proto::mintmark::state::v1::AuthorityKind;
+use tonic::transport::Channel;
+
+use crate::finding::{Finding, Severity};
+
+/// How to stop workloads from accepting a revoked intermediate.
+pub const REPLACE_ROOT: &str = "move the cluster to a new upstream root, then run `mintmark authority rotate --kind x509 --wait`";
+const UNBLOCK_SERVERS: &str = "fix the other findings: a lost quorum, a sealed vault, an unusable upstream CA or a missing import \
+     prevents this step";
+
+pub(super) async fn findings(channel: &Channel, status: &Status) -> Vec<Finding> {
+    let names = PartyNames::fetch(channel, &status.members, &listed_parties(status)).await;
+    named_findings(status, &names)
+}
+
+fn listed_parties(status: &Status) -> Vec<&[String]> {
+    let mut lists = vec![status.outdated_pins.as_slice()];
+    lists.extend(
+        status
+            .compromise
+            .iter()
+            .map(|one| one.stranded_agents.as_slice()),
+    );
+    lists.extend(running_rotations(status).flat_map(awaited_parties));
+    lists
+}
+
+fn named_findings(status: &Status, names: &PartyNames) -> Vec<Finding> {
+    let compromise = unfinished_compromise(status, names)
+        .unwrap_or_else(|| Finding::ok("compromise", "no key in use is marked as compromised"));
+    let mut findings = vec![compromise, pins(status, names)];
+    findings.extend(stalled_rotation(status, names));
+    findings.extend(stranded(status, names));
+    findings
+}
+
+fn compromise_response(status: &Status) -> Option<&Replacement> {
+    status.compromise.as_ref()?.replacement.as_ref()
+}
+
+fn running_rotations(status: &Status) -> impl Iterator<Item = &Replacement> {
+    let all = status.replacement.iter().chain(compromise_response(status));
+    all.filter(|one| one.ended_at_ms == 0 && !one.paused)
+}
+
+/// Returns true if the cluster will remove this authority from the bundle without an operator.
+pub(super) fn will_withdraw(status: &Status, authority_id: &str) -> bool {
+    let withdrawing = running_rotations(status).filter(|one| !one.keep_old);
+    let mut parts = withdrawing.flat_map(|one| &one.parts);
+    parts.any(|part| part.replaced.iter().any(|id| id == authority_id))
+}
+
+/// Returns true if the cluster itself still trusts a key that a compromised server held.
+pub fn has_compromised_keys(status: &Status) -> bool {
+    status.trust_domain_key_outdated || compromise_response(status).is_some()
+}
+
+/// Returns a critical finding while servers or connected workloads trust a key that a compromised server held.
+pub fn unfinished_compromise(status: &Status, names: &PartyNames) -> Option<Finding> {
+    let pending = compromise_response(status).and_then(|response| {
+        let mut parts = response.parts.iter();
+        Some((response, parts.find(|part| part.phase() != Phase::Done)?))
+    });
+    let root_until_ms = status
+        .compromise
+        .as_ref()
+        .map_or(0, |one| one.root_trusted_until_ms);
+    let (what, fix) = if let Some((response, part)) = pending {
+        let step = describe_step(part, response, names);
+        let fix = match is_blocked_by_servers(part) {
+            true => UNBLOCK_SERVERS,
+            false => {
+                "wait: the cluster revokes it automatically, and skips offline nodes at the deadline"
+            }
+        };
+        (
+            format!("a compromised authority is still trusted ({step})"),
+            fix,
+        )
+    } else if status.trust_domain_key_outdated {
+        let what = "the trust-domain key has not been replaced yet";
+        (
+            what.to_owned(),
+            "wait a minute: the servers replace it automatically, and retry on failure",
+        )
+    } else if root_until_ms != 0 {
+        let until = format_unix_millis(root_until_ms);
+        (
+            format!(
+                "workloads accept a compromised authority through its upstream root until {until}"
+            ),
+            REPLACE_ROOT,
+        )
+    } else {
+        return None;
+    };
+    let finding = Finding::new("compromise", Severity::Critical, what)
+        .with_reason("an attacker who has the removed server's keys can still forge identities");
+    Some(finding.fix(start_servers_advice(status).unwrap_or_else(|| fix.to_owned())))
+}
+
+/// Names only unreachable servers, since the reachable servers will catch up shortly.
+fn start_servers_advice(status: &Status) -> Option<String> {
+    let awaited = &status.trust_domain_key_waits_for;
+    let down = status
+        .members
+        .iter()
+        .filter(|one| one.silent && awaited.contains(&one.name));
+    let down: Vec<&str> = down.map(|one| one.name.as_str()).collect();
+    let otherwise = match status.compromise {
+        Some(_) => "a server that is still down four minutes after the removal is removed too",
+        None => {
+            "to replace a server whose disk is permanently lost, see docs/runbooks/lost-disk.md"
+        }
+    };
+    (!down.is_empty()).then(|| format!("start {}; {otherwise}", down.join(", ")))
+}
+
+/// Returns true if a step is late although it is not waiting for anyone's acknowledgement.
+fn is_blocked_by_servers(part: &Part) -> bool {
+    part.stalled && (part.phase() == Phase::Prepare || part.waiting_for.is_empty())
+}
+
+fn stalled_rotation(status: &Status, names: &PartyNames) -> Option<Finding> {
+    let rotation = status
+        .replacement
+        .as_ref()
+        .filter(|one| one.ended_at_ms == 0)?;
+    let kind = match rotation.parts.as_slice() {
+        [only] if only.kind() == AuthorityKind::X509 => " --kind x509",
+        [_] => " --kind jwt",
+        _ => "",
+    };
+    let keep_old = if rotation.keep_old { " --keep-old" } else { "" };
+    let command = format!("mintmark authority rotate{kind}{keep_old}");
+    let (what, fix) = if rotation.paused {
+        ("a rotation is paused".to_owned(), command)
+    } else {
+        let part = rotation.parts.iter().find(|part| part.stalled)?;
+        let fix = match is_blocked_by_servers(part) {
+            true => UNBLOCK_SERVERS.to_owned(),
+            false => format!(
+                "start them, or wait for the deadline. If no workloads run on them, skip them now: `{command} --deadline 10s`"
+            ),
+        };
+        (
+            format!(
+                "a rotation is stalled ({})",
+                describe_step(part, rotation, names)
+            ),
+            fix,
+        )
+    };
+    let finding = Finding::new("rotation", Severity::Warning, what);
+    Some(
+        finding
+            .with_reason("the old authority stays trusted until the rotation finishes")
+            .fix(fix),
+    )
+}
+
+fn stranded(status: &Status, names: &PartyNames) -> Option<Finding> {
+    let compromise = status.compromise.as_ref()?;
+    // Until the key is replaced, the advice would contain the stolen key's pin.
+    if compromise.stranded_agents.is_empty() || status.trust_domain_key_outdated {
+        return None;
+    }
+    let nodes = names.list(&compromise.stranded_agents, compromise.stranded_agent_count);
+    let what = format!("nodes missed the replacement of the compromised keys: {nodes}");
+    let finding = Finding::new("stranded", Severity::Warning, what).with_reason(
+        "such an agent still trusts the stolen keys, and cannot authenticate the servers",
+    );
+    Some(finding.fix(set_pin_advice(status)))
+}
+
+fn pins(status: &Status, names: &PartyNames) -> Finding {
+    if status.outdated_pins.is_empty() {
+        return Finding::ok("pins", "no agent has reported an outdated pin");
+    }
+    let nodes = names.list(&status.outdated_pins, 0);
+    let what = format!("the configuration of {nodes} pins an earlier trust-domain key");
+    Finding::new("pins", Severity::Warning, what)
+        .with_reason(
+            "an agent with an outdated pin cannot reconnect if its bundle expires during an outage",
+        )
+        .fix(set_pin_advice(status))
+}
+
+fn set_pin_advice(status: &Status) -> String {
+    let pin = hex::encode(&status.trust_domain_key_pin);
+    format!(
+        "set trust_domain_key = \"{pin}\" in its configuration, replacing the old pin, and restart it"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use mintmark_proto::mintmark::cluster::v1::Compromise;
+
+    use super::*;
+
+    fn found(change: impl FnOnce(&mut Status, &mut Compromise)) -> Vec<(&'static str, Severity)> {
+        let (mut status, mut compromise) = (Status::default(), Compromise::default());
+        change(&mut status, &mut compromise);
+        status.compromise = Some(compromise);
+        let findings = named_findings(&status, &PartyNames::default()).into_iter();
+        findings
+            .filter(|one| one.severity > Severity::Ok)
+            .map(|one| (one.id, one.severity))
+            .collect()
+    }
+
+    fn rotation(stalled: bool, paused: bool) -> Replacement {
+        let part = Part {
+            phase: Phase::Activate.into(),
+            stalled,
+            ..Part::default()
+        };
+        Replacement {
+            parts: vec![part],
+            paused,
+            ..Replacement::default()
+        }
+    }
+
+    #[test]
+    fn a_compromise_is_critical_while_any_stolen_key_is_trusted() {
+        let critical = [("compromise", Severity::Critical)];
+        assert_eq!(found(|_, _| {}), []);
+        assert_eq!(found(|s, _| s.trust_domain_key_outdated = true), critical);
+        assert_eq!(
+            found(|_, c| c.replacement = Some(rotation(false, false))),
+            critical
+        );
+        assert_eq!(found(|_, c| c.root_trusted_until_ms = 1), critical);
+    }
+
+    #[test]
+    fn stalled_rotations_and_nodes_with_old_keys_are_warnings() {
+        let warning = |id| [(id, Severity::Warning)];
+        let with = |rotation| found(|s, _| s.replacement = Some(rotation));
+        assert_eq!(with(rotation(false, false)), []);
+        assert_eq!(with(rotation(true, false)), warning("rotation"));
+        assert_eq!(with(rotation(false, true)), warning("rotation"));
+        assert_eq!(
+            found(|s, _| s.outdated_pins.push("a".into())),
+            warning("pins")
+        );
+        assert_eq!(
+            found(|_, c| c.stranded_agents.push("a".into())),
+            warning("stranded")
+        );
+    }
+}

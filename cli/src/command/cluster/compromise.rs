@@ -1,0 +1,133 @@
+//! Follows the cluster's response to `cluster remove --compromised`, and lists what only the operator can do.
+
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::party_names::PartyNames;
+use mintmark_client::failure::{Failure, invalid_response_error};
+use mintmark_client::notice::print_note;
+use mintmark_client::time_format::format_unix_millis;
+use mintmark_doctor::checks::rotation::{REPLACE_ROOT, has_compromised_keys};
+use mintmark_proto::mintmark::cluster::v1::{RemoveServerResponse, Status};
+use mintmark_proto::mintmark::state::v1::AuthorityKind;
+use tonic::transport::Channel;
+
+use crate::command::authority::pods::{RootChange, fetch_pod_notices};
+use crate::command::authority::progress::{ProgressWatch, fetch_status, poll_status};
+use crate::command::federation::partners::{AuthorityChange, fetch_notice};
+
+pub const NOT_LEFT_YET: &str = "it will be removed once a majority of the other servers is reachable: see `mintmark cluster status`";
+const ROTATE_MANUALLY: &str =
+    "rotate all authorities that it had access to: `mintmark authority rotate --wait`";
+const IN_PROGRESS: &str = "the cluster revokes every key that it held within five minutes. Until then, `mintmark doctor` \
+     shows the progress\nas a critical finding";
+
+/// Returns the labelled lines that end the command's output.
+pub async fn follow(
+    node_id: u64,
+    removed: &RemoveServerResponse,
+    wait: bool,
+    context: &Context,
+) -> Result<Vec<(&'static str, String)>, Failure> {
+    let fetched = match wait {
+        true => Ok(Box::pin(wait_for_revocation(node_id, context)).await?),
+        false => Box::pin(fetch_status(context)).await,
+    };
+    // The removal has succeeded, and may have stopped the server that this command was connected to.
+    let Ok((channel, status)) = fetched else {
+        let next = "run `mintmark doctor` on a remaining server, and continue with docs/runbooks/compromise.md";
+        return Ok(vec![("next", next.to_owned())]);
+    };
+    let (label, outlook) = match &status.compromise {
+        _ if wait => ("keys", "every key that it held is revoked"),
+        _ if !removed.has_left => ("next", NOT_LEFT_YET),
+        Some(_) => ("next", IN_PROGRESS),
+        None => ("next", ROTATE_MANUALLY),
+    };
+    let mut lines = vec![(label, outlook.to_owned())];
+    let stranded = status
+        .compromise
+        .as_ref()
+        .map(|one| one.stranded_agents.as_slice());
+    let lists = [
+        removed.pinned_agents.as_slice(),
+        stranded.unwrap_or_default(),
+    ];
+    let names = PartyNames::fetch(&channel, &status.members, &lists).await;
+    lines.extend(manual_steps(&status, &removed.pinned_agents, &names));
+    let change = AuthorityChange::Compromise(AuthorityKind::X509);
+    let partners = fetch_notice(channel.clone(), change).await;
+    lines.extend(partners.map(|notice| ("partners", notice)));
+    lines.extend(fetch_pod_notices(channel, RootChange::Forced, context).await);
+    Ok(lines)
+}
+
+async fn wait_for_revocation(
+    node_id: u64,
+    context: &Context,
+) -> Result<(Channel, Status), Failure> {
+    print_note(
+        "Ctrl-C stops only this command. The cluster continues, and `mintmark doctor` shows the progress",
+    );
+    let mut watch = ProgressWatch::default();
+    loop {
+        let (channel, status) = poll_status(context).await?;
+        // A server that lags may not know of the compromise yet.
+        if status.members.iter().any(|one| one.node_id == node_id) {
+            watch.print(vec![format!("node {node_id}: {NOT_LEFT_YET}")]);
+            continue;
+        }
+        let Some(compromise) = &status.compromise else {
+            let what = "the server was removed, but this cluster must be upgraded before --wait can follow the revocation";
+            return Err(invalid_response_error(what).with_next_step(ROTATE_MANUALLY));
+        };
+        if !has_compromised_keys(&status) {
+            return Ok((channel, status));
+        }
+        match &compromise.replacement {
+            Some(running) => watch.print_rotation(&channel, &status.members, running).await,
+            None => watch.print(vec![format!(
+                "trust-domain key  waiting for servers: {}; one that stays down for four minutes is removed",
+                status.trust_domain_key_waits_for.join(", ")
+            )]),
+        }
+    }
+}
+
+fn manual_steps(
+    status: &Status,
+    pinned_agents: &[String],
+    names: &PartyNames,
+) -> Vec<(&'static str, String)> {
+    let set_pin = match status.trust_domain_key_outdated {
+        true => "once `mintmark cluster status` shows a new `join pin`, set it as trust_domain_key"
+            .to_owned(),
+        false => format!(
+            "set trust_domain_key = \"{}\"",
+            hex::encode(&status.trust_domain_key_pin)
+        ),
+    };
+    let mut steps = Vec::new();
+    if !pinned_agents.is_empty() {
+        let nodes = names.list(pinned_agents, 0);
+        steps.push((
+            "pins",
+            format!("{set_pin} and restart the agent on\n{nodes}"),
+        ));
+    }
+    let Some(compromise) = &status.compromise else {
+        return steps;
+    };
+    if !compromise.stranded_agents.is_empty() {
+        let nodes = names.list(&compromise.stranded_agents, compromise.stranded_agent_count);
+        let text =
+            format!("{nodes}\nThese nodes still trust the old keys. To reconnect them, {set_pin}");
+        steps.push(("skipped", text));
+    }
+    if compromise.root_trusted_until_ms != 0 {
+        let until = format_unix_millis(compromise.root_trusted_until_ms);
+        let text = format!(
+            "workloads accept the stolen key until {until}. To end that sooner,\n{REPLACE_ROOT}"
+        );
+        steps.push(("upstream", text));
+    }
+    steps
+}
