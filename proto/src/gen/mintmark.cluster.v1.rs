@@ -325,6 +325,9 @@ pub struct Compromise {
     pub stranded_agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, tag = "4")]
     pub stranded_agent_count: u64,
+    /// the length of `Status.outdated_pins` before truncation
+    #[prost(uint64, tag = "5")]
+    pub outdated_pin_count: u64,
 }
 /// The result of committing an empty command through the responding server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -184,7 +184,11 @@ fn pins(status: &Status, names: &PartyNames) -> Finding {
     if status.outdated_pins.is_empty() {
         return Finding::ok("pins", "no agent has reported an outdated pin");
     }
-    let nodes = names.list(&status.outdated_pins, 0);
+    let total = status
+        .compromise
+        .as_ref()
+        .map_or(0, |one| one.outdated_pin_count);
+    let nodes = names.list(&status.outdated_pins, total);
     let what = format!("the configuration of {nodes} pins an earlier trust-domain key");
     Finding::new("pins", Severity::Warning, what)
         .with_reason(

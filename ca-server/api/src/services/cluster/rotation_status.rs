@@ -38,6 +38,7 @@ impl RotationView<'_> {
             root_trusted_until_ms: root_trusted_until.map_or(0, Timestamp::unix_millis),
             stranded_agents: listed.map(|node| node.agent_id.clone()).collect(),
             stranded_agent_count: stranded.len() as u64,
+            outdated_pin_count: self.state.agents_with_outdated_pin().count() as u64,
         })
     }
 
