@@ -1,6 +1,7 @@
 //! Authorities that are not replaced, and a server without its key.
 
 use chaos_tests::real_processes::init_cluster;
+use chaos_tests::real_processes::machine::commands;
 use serde_json::Value;
 
 use crate::advice::{machine, next_commands};
@@ -38,4 +39,23 @@ fn a_sealed_server_signs_again_with_its_key_and_a_tainted_authority_goes() {
     server.is_rid_of("authorities");
     server.runs(&server.is_told("tainted", "warning"));
     server.is_rid_of("tainted");
+}
+
+#[test]
+fn a_stalled_rotation_skips_an_offline_node_which_recovers_by_itself() {
+    let mut cluster = init_cluster::start_cluster(&["server-1"]);
+    let server = machine(&cluster, "server-1");
+    cluster.kill("agent");
+    let refused = server.fails("mintmark authority rotate --deadline 0s");
+    assert!(refused.contains("between 10s and 24h"), "{refused}");
+    server.runs("mintmark authority rotate --kind x509 --deadline 1h");
+    server.runs("mintmark authority rotate --pause");
+    server.runs(&server.is_told("rotation", "warning"));
+    let advice = server.is_told("rotation", "warning");
+    server.runs(&format!("{} --wait", commands(&advice)[0]));
+    server.is_rid_of("rotation");
+
+    cluster.start("agent");
+    let entry = cluster.create_own_entry(None).unwrap();
+    cluster.wait_until_entry_served(&entry);
 }

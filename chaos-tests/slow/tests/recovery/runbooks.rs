@@ -19,6 +19,7 @@ use std::process::{Command, Output};
 
 use chaos_tests::real_processes::cluster::{DaemonCluster, DaemonEnvironment, WAIT_MAX};
 use chaos_tests::real_processes::guide::indented_lines;
+use chaos_tests::real_processes::machine::Machine;
 use chaos_tests::real_processes::{binary, free_address, init_cluster, wait};
 use serde_json::Value;
 
@@ -507,12 +508,30 @@ fn a_cluster_gets_new_keys_after_a_compromise() {
     let before = status(&operator);
     let known = active(&operator);
     assert_eq!(known.len(), 2);
-    operator.follow("compromise.md");
-    wait::wait_until("the trust-domain key is replaced", WAIT_MAX, || {
-        let now = status(&operator);
-        let is_new = now["trust_domain_key_pin"] != before["trust_domain_key_pin"];
-        (is_new && now["trust_domain_key_outdated"] == false).then_some(())
+    let cluster = &mut operator.cluster;
+    let agents = cluster.agents();
+    let alias = format!("spiffe://{}/node/off", cluster.endpoints().trust_domain);
+    cluster.prepare_agent_as("agent-2", &alias);
+    cluster.start("agent-2");
+    cluster.wait_for_new_agent(&agents);
+    wait::wait_until("both agents have acknowledged", WAIT_MAX, || {
+        let findings = machine(&operator).findings();
+        findings
+            .iter()
+            .any(|one| one["what"] == "all agents are connected (2)")
+            .then_some(())
     });
+    operator.cluster.kill("agent-2");
+    operator.cluster.kill("server-3");
+    operator.cluster.wait_for_leader(&SERVERS[..2]);
+    operator.follow("compromise.md");
+    let after = status(&operator);
+    assert_ne!(
+        after["trust_domain_key_pin"],
+        before["trust_domain_key_pin"]
+    );
+    assert_eq!(after["trust_domain_key_outdated"], false);
+    skipped_node_returns_with_the_new_pin(&mut operator);
     assert!(active(&operator).iter().all(|one| !known.contains(one)));
     // The certificates are on disk too.
     for server in ["server-2", "server-1"] {
@@ -525,4 +544,39 @@ fn a_cluster_gets_new_keys_after_a_compromise() {
         status(&operator)["outdated_pins"].as_array().unwrap().len(),
         1
     );
+}
+
+fn machine(operator: &Operator) -> Machine {
+    Machine::at(&init_cluster::machine_folder(&operator.cluster, "server-1"))
+}
+
+fn skipped_node_returns_with_the_new_pin(operator: &mut Operator) {
+    let (server, cluster) = (machine(operator), &mut operator.cluster);
+    let findings = server.findings();
+    let stranded = findings.iter().find(|one| one["id"] == "stranded").unwrap();
+    assert!(
+        stranded["what"]
+            .as_str()
+            .unwrap()
+            .ends_with(": node/off (offline)"),
+        "{stranded}"
+    );
+    cluster.start("agent-2");
+    wait::wait_until("the agent reports the remedy", WAIT_MAX, || {
+        cluster
+            .log_of("agent-2")
+            .contains("Set trust_domain_key")
+            .then_some(())
+    });
+    let pin = stranded["fix"].as_str().unwrap().split('"').nth(1).unwrap();
+    cluster.edit_config("agent-2", |text| {
+        let old = text
+            .lines()
+            .find(|line| line.starts_with("trust_domain_key"));
+        text.replace(old.unwrap(), &format!("trust_domain_key = \"{pin}\""))
+    });
+    cluster.stop("agent-2");
+    cluster.start("agent-2");
+    server.is_rid_of("stranded");
+    server.is_rid_of("agents");
 }
