@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::state::v1::{Authority as Record, AuthorityState};
 
 use super::call_history::{ObservedCall, check_each_key_linearizable};
@@ -14,7 +15,7 @@ use crate::linearizability::authority_slot::{
     AuthoritySlotModel,
 };
 use crate::oracle::{OperatorAnswer, OrderRecord};
-use crate::sim::operator::{AuthorityId as Named, OperatorOrder};
+use crate::sim::operator::{AuthorityId as Named, OperatorOrder, is_compromised};
 
 pub struct AuthorityCallsAreLinearizable;
 
@@ -35,15 +36,42 @@ impl Invariant for AuthorityCallsAreLinearizable {
     }
 
     fn at_end(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
+        let log = input.world.oracle.longest_log();
+        let by_servers: Vec<Leaf> = log.filter(is_x509_step_by_server).collect();
         let mut numbers = Numbers::default();
         let asked = input.world.oracle.record_order.iter();
-        let calls = asked.filter_map(|asked| call(asked, &mut numbers));
+        let compromise = asked
+            .clone()
+            .find(|one| matches!(one.order, OperatorOrder::RemoveServer(id) if is_compromised(id)));
+        let mut calls: Vec<_> = asked
+            .filter_map(|asked| call(asked, &mut numbers))
+            .collect();
+        // The servers' taints and revocations are delayed effects of that call. Without it, they are violations.
+        if let Some(order) = compromise {
+            for leaf in &by_servers {
+                let op = match leaf.action.as_str() {
+                    "authority.taint" => AuthorityOp::Taint(numbers.of(&leaf.subject)),
+                    "authority.revoke" => AuthorityOp::Revoke(numbers.of(&leaf.subject)),
+                    _ => continue,
+                };
+                calls.push(told(op, order, None));
+            }
+        }
         check_each_key_linearizable(
             "authorities of kind",
-            calls.collect(),
+            calls,
             AuthoritySlotModel { jobs: true },
         )
     }
+}
+
+fn is_x509_step_by_server(leaf: &Leaf) -> bool {
+    leaf.decision == "accepted"
+        && leaf.actor.starts_with("server/")
+        && leaf
+            .authority
+            .as_ref()
+            .is_some_and(|one| one.kind == "x509")
 }
 
 fn call<'a>(
