@@ -125,7 +125,13 @@ impl AcknowledgedState {
             let sound = match reason.split(',').next() {
                 Some("acknowledged") => missing == 0,
                 Some("deadline" | "cold_start") => {
-                    missing == 0 || reason.contains(&format!("{missing} missing"))
+                    let counted = reason
+                        .split(' ')
+                        .nth(1)
+                        .and_then(|count| count.parse().ok());
+                    missing == 0
+                        || counted == Some(missing)
+                        || (is_full(leaf) && counted > Some(missing))
                 }
                 _ => false,
             };
@@ -173,6 +179,11 @@ pub fn parse_minted_svid(printed: &Value, now: Timestamp) -> Result<CollectedSvi
         hint: String::new(),
     };
     CollectedSvid::verify(&identity, now)
+}
+
+/// Whether an activation's list of missing parties may have been truncated to fit the event's size limit.
+fn is_full(leaf: &Value) -> bool {
+    leaf["missing"].to_string().len() > 640
 }
 
 fn is_accepted(leaf: &Value) -> bool {
