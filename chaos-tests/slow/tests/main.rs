@@ -6,6 +6,7 @@ mod advice;
 mod aws;
 mod browser;
 mod clients;
+mod endurance;
 mod envoy;
 mod failover;
 mod faults;
