@@ -14,6 +14,7 @@
 mod args;
 mod command;
 mod kubectl;
+mod manual;
 #[cfg(any(test, not(feature = "daemons")))]
 mod without_daemons;
 
@@ -121,11 +122,14 @@ fn with_lenient_variables(command: clap::Command) -> clap::Command {
     command.mut_subcommands(with_lenient_variables)
 }
 
-/// Handles `mintmark help MM-1234`, which explains an error code offline.
-fn requested_code_explanation() -> Option<String> {
+/// Handles `mintmark help MM-1234`, which explains an error code offline, and the pages of the manual.
+fn requested_help_topic() -> Option<String> {
     let words: Vec<_> = std::env::args_os().skip(1).collect();
     match words.as_slice() {
-        [help, code] if help == "help" => error_index::explain_code(code.to_str()?),
+        [help, topic] if help == "help" => {
+            let topic = topic.to_str()?;
+            error_index::explain_code(topic).or_else(|| manual::find_page(topic))
+        }
         _ => None,
     }
 }
@@ -156,7 +160,7 @@ fn agent_runtime() -> Builder {
 // Inlining this function would make the agent touch its large stack frame too.
 #[inline(never)]
 fn parse_and_execute(is_plugin: bool) -> ExitCode {
-    if let Some(text) = requested_code_explanation() {
+    if let Some(text) = requested_help_topic() {
         return match Output::new(OutputFormat::Table).print_raw(&text) {
             Ok(()) => ExitCode::SUCCESS,
             Err(failure) => ExitCode::from(failure.exit() as u8),

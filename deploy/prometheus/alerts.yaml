@@ -93,7 +93,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The upstream CA is failing to sign ({{ $labels.cause }}); issuance stops in {{ $value | humanizeDuration }}"
-          description: "`mintmark doctor` shows the error and the time of the first failure. See docs/runbooks/upstream-down.md."
+          description: "`mintmark doctor` shows the error and the time of the first failure. See `mintmark help runbooks/upstream-down`."
 
       - alert: MintmarkImportDue
         expr: |
@@ -259,7 +259,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} sees {{ $value }} of its cluster's servers running as a separate cluster with the same identities"
-          description: "Neither cluster sees the other's revocations. `mintmark doctor` shows which servers to stop; see docs/runbooks/split-cluster.md to rejoin them."
+          description: "Neither cluster sees the other's revocations. `mintmark doctor` shows which servers to stop; see `mintmark help runbooks/split-cluster` to rejoin them."
 
       - alert: MintmarkSealed
         expr: mintmark_vault_sealed == 1

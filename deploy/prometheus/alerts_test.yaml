@@ -351,7 +351,7 @@ tests:
           - exp_labels: {severity: critical, instance: a, cause: unavailable}
             exp_annotations:
               summary: "The upstream CA is failing to sign (unavailable); issuance stops in 2h 0m 0s"
-              description: "`mintmark doctor` shows the error and the time of the first failure. See docs/runbooks/upstream-down.md."
+              description: "`mintmark doctor` shows the error and the time of the first failure. See `mintmark help runbooks/upstream-down`."
 
   - name: the deadline of the GDPR is near after 60 of 72 hours, and a duty that is done is not
     interval: 1h

@@ -137,7 +137,7 @@ fn api_unavailable(error: &CloudError) -> AttestationError {
         }
         CloudError::Credentials(_) => "give the server Azure credentials for that tenant",
         CloudError::Rejected { .. } => {
-            "grant the server the role in docs/guides/cloud-vms-azure.md"
+            "grant the server the role in `mintmark help guides/cloud-vms-azure`"
         }
     };
     AttestationError::VerifierUnavailable(format!(

@@ -247,7 +247,7 @@ impl KubernetesCluster {
         }
         self.unconfirmed(match error {
             KubernetesError::Status { status, .. } if matches!(status.as_u16(), 401 | 403) => {
-                "denied this server access: its service account needs the roles in docs/node-attestation.md"
+                "denied this server access: its service account needs the roles in `mintmark help node-attestation`"
             }
             KubernetesError::Http(_) => "did not respond to this server: see the server's log",
             _ => "cannot be queried: see the server's log",

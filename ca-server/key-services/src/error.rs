@@ -71,7 +71,7 @@ impl ErrorKind {
                 "MM-1462",
                 "permission_denied",
                 "denied the operation",
-                "Grant the permissions listed in docs/guides/key-services.md",
+                "Grant the permissions listed in `mintmark help guides/key-services`",
             ),
             Self::KeyNotFound => (
                 "MM-1463",
@@ -95,7 +95,7 @@ impl ErrorKind {
                 "MM-1466",
                 "wrong_key_type",
                 "has the wrong type",
-                "Configure a key of a type listed in docs/guides/key-services.md",
+                "Configure a key of a type listed in `mintmark help guides/key-services`",
             ),
             Self::InvalidCiphertext => (
                 "MM-1467",

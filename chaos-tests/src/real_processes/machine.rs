@@ -104,5 +104,8 @@ impl Drop for RunningProgram {
 /// The commands in an advice.
 pub fn commands(advice: &str) -> Vec<&str> {
     let quoted = advice.split('`').skip(1).step_by(2);
-    quoted.filter(|one| one.starts_with("mintmark ")).collect()
+    let is_page = |one: &str| one.starts_with("mintmark help ") && !one.contains("MM-");
+    quoted
+        .filter(|one| one.starts_with("mintmark ") && !is_page(one))
+        .collect()
 }

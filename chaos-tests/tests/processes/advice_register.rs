@@ -66,7 +66,7 @@ fn every_advice_is_followed_by_a_test_or_says_why_not() {
     assert!(advised.len() > 30, "{advised:?}");
     let with_command = rows().into_iter().filter(|(_, row)| {
         let advice = row.rsplit(" | ").next().unwrap();
-        advice.contains("`mintmark ")
+        advice.replace("`mintmark help ", "").contains("`mintmark ")
     });
     advised.extend(with_command.map(|(code, _)| code));
 

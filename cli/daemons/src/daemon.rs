@@ -27,7 +27,7 @@ pub enum ServerCommand {
     /// Create the root certificate for a key in a KMS or HSM, or a CSR for that key.
     #[command(after_help = "\
 Run this once, on one server. It signs with the key configured in `upstream.key_service`, and writes the result to the
-`certificate` path in that table. See docs/guides/root-in-hsm.md.
+`certificate` path in that table. See `mintmark help guides/root-in-hsm`.
 
 Examples:
   mintmark server root-certificate --config /etc/mintmark/server.toml

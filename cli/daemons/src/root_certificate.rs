@@ -59,7 +59,7 @@ pub async fn run(args: &RootCertificateArgs, context: &Context) -> Result<(), Fa
             args.config.display()
         );
         return Err(Failure::new(FAILED, Exit::Usage, what)
-            .with_next_step("add it as described in docs/guides/root-in-hsm.md"));
+            .with_next_step("add it as described in `mintmark help guides/root-in-hsm`"));
     };
     let file = args.csr.as_deref().unwrap_or(&certificate);
     refuse_to_overwrite(file, context)?;
@@ -100,6 +100,6 @@ fn refuse_to_overwrite(file: &Path, context: &Context) -> Result<(), Failure> {
     }
     let what = format!("{} exists", file.display());
     Err(Failure::new(FAILED, Exit::Conflict, what).with_next_step(
-        "keep using it, or specify another file: see docs/guides/root-in-hsm.md to replace a root",
+        "keep using it, or specify another file: see `mintmark help guides/root-in-hsm` to replace a root",
     ))
 }

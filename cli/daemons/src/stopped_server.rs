@@ -184,7 +184,7 @@ impl Credential {
             .with_cause(&error)
             .with_next_step(format!(
                 "restore the server's original key to {file}. If the key is lost, this server's data cannot be \
-                 decrypted: restore a backup into empty directories, as described in docs/runbooks/restore.md"
+                 decrypted: restore a backup into empty directories, as described in `mintmark help runbooks/restore`"
             )))
     }
 }

@@ -52,9 +52,9 @@ impl CommandMention {
 
     /// Returns the parse error, if any. A command mentioned in prose may omit its required arguments.
     fn fault(&self, complete: bool) -> Option<String> {
-        if let [help, code, ..] = &self.words[..]
+        if let [help, topic, ..] = &self.words[..]
             && help == "help"
-            && code.starts_with("MM-")
+            && (topic.starts_with("MM-") || crate::manual::find_page(topic).is_some())
         {
             // `main` handles this before the command line is parsed.
             return None;
@@ -145,9 +145,12 @@ fn words(rest: &str) -> Vec<String> {
             "DOMAIN" | "{domain}" => "partner.test".to_owned(),
             "{url}" => "https://partner.test".to_owned(),
             "SPIFFE_ID" => "spiffe://example.org/web".to_owned(),
+            "{code}" => "MM-1001".to_owned(),
+            "rotate{kind}{keep_old}" => "rotate".to_owned(),
+            "PAGE" => "pages".to_owned(),
             "ROLE" => "admin".to_owned(),
             "OPERATOR_ID" => "0".repeat(32),
-            word => word.replace("{}", "x"),
+            word => word.replace("{}", "x").replace("{guide}", "azure"),
         })
         .collect()
 }
@@ -187,6 +190,29 @@ fn every_command_that_is_named_exists() {
     for known in ["token create", "authority list", "dev --servers 3"] {
         let words: Vec<String> = known.split(' ').map(str::to_owned).collect();
         assert!(named.contains(&words), "{known} was not found");
+    }
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "tests")]
+fn messages_do_not_refer_to_files_of_the_repository() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut files = Vec::new();
+    for source in SOURCES.iter().filter(|source| **source != "benches") {
+        texts(&root.join(source), &mut files);
+    }
+    files.retain(|file| {
+        let mut folders = file.strip_prefix(&root).unwrap().iter();
+        let is_test = file.ends_with(THIS_FILE) || folders.any(|name| name == "tests");
+        !is_test && (file.extension().unwrap() == "rs" || file.ends_with("errors.md"))
+    });
+    let path = regex::Regex::new(r"(^|[^/])docs/\S+\.md").unwrap();
+    for file in files {
+        let text = std::fs::read_to_string(&file).unwrap();
+        let lines = text.lines().filter(|line| line.contains("docs/"));
+        for line in lines.filter(|line| !line.trim_start().starts_with("//")) {
+            assert!(!path.is_match(line), "use `mintmark help PAGE`: {line}");
+        }
     }
 }
 

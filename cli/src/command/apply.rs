@@ -60,7 +60,7 @@ struct FilesArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Nothing is changed unless all files are valid. A change that needs approval opens a request, and the command continues
-without it. `docs/guides/configuration-as-code.md` describes the format, and `mintmark dump` prints an example.
+without it. `mintmark help guides/configuration-as-code` describes the format, and `mintmark dump` prints an example.
 
 Exit codes:
   0 the cluster matches the files      8 changes await approval, or a dry run found differences

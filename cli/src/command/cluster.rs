@@ -42,7 +42,7 @@ a running server, add the new one first with `mintmark token server`.
 
 If the server was compromised, add --compromised to also revoke every key that it held, within five
 minutes. Nodes that are offline meanwhile need the new pin, and a server that stays down is removed too.
-This also works after the server has been removed. See docs/runbooks/compromise.md.
+This also works after the server has been removed. See `mintmark help runbooks/compromise`.
 
 If a server is only temporarily down, restart it instead. The command fails if the remaining reachable servers would not
 form a quorum.
@@ -65,7 +65,7 @@ Example:
     #[command(after_help = "\
 First edit `kek` in each server's configuration file. Each server reads that section again, and reseals its vault. A
 server switches to key services only after each of them has wrapped and unwrapped the new key. Run the command again
-after you add or remove a key service. See docs/guides/auto-unseal.md.
+after you add or remove a key service. See `mintmark help guides/auto-unseal`.
 
 Examples:
   mintmark cluster migrate-kek --to key-services

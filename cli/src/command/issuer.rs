@@ -29,7 +29,7 @@ const SUBJECT: &str = "sub";
 pub enum IssuerCommand {
     /// Trust the tokens of a CI system, Kubernetes cluster or other issuer.
     #[command(after_help = "\
-An issuer alone grants no identity: create entries that map its tokens to SPIFFE IDs. `docs/guides/ci-jobs.md` has examples.
+An issuer alone grants no identity: create entries that map its tokens to SPIFFE IDs. `mintmark help guides/ci-jobs` has examples.
 
 Examples:
   mintmark issuer create github

@@ -32,7 +32,7 @@ use super::entry::requests;
 pub enum OidcCommand {
     /// Print the commands or configuration needed for an external service to trust an identity.
     #[command(after_help = "\
-First configure an issuer URL and serve its discovery documents. See docs/guides/tokens.md.
+First configure an issuer URL and serve its discovery documents. See `mintmark help guides/tokens`.
 
 Examples:
   mintmark oidc setup aws --spiffe-id spiffe://example.org/web

@@ -25,7 +25,7 @@ pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     WARNING.call_once(|| {
         print_note(&format!(
             "warning: some events, such as event {index}, have fields from a newer release. Verification covers \
-             these fields, but output and rules omit them: upgrade mintmark to read them"
+             these fields, but output and rules omit them: upgrade Mintmark to read them"
         ));
     });
     Ok(leaf)

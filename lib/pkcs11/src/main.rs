@@ -15,7 +15,7 @@ use mintmark_pkcs11::{
 };
 
 const USAGE: &str = "mintmark-pkcs11 is started by the Mintmark server to use a PKCS#11 token.
-See docs/guides/key-services.md.
+See `mintmark help guides/key-services`.
 
 Usage: mintmark-pkcs11 --version";
 const EXIT_USAGE: u8 = 64;

@@ -75,7 +75,7 @@ impl NodeAttestor for K8sPsatAttestor {
         let missing = |problem: &str| {
             NoEvidence(format!(
                 "{path} {problem}: mount a projected service account token there, as described in \
-                 docs/node-attestation.md"
+                 `mintmark help node-attestation`"
             ))
         };
         let file = self.disk.read(&self.settings.token_path);

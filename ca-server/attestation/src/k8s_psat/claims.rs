@@ -38,7 +38,7 @@ pub(super) fn explain_refused_token(
     let payload = payload.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
     let claims = payload.and_then(|json| serde_json::from_slice::<Claims>(&json).ok());
     let Some(claims) = claims else {
-        return "it is not a service account token: mount one as described in docs/node-attestation.md"
+        return "it is not a service account token: mount one as described in `mintmark help node-attestation`"
             .to_owned();
     };
     let audiences = match claims.aud {

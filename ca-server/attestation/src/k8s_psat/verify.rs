@@ -61,7 +61,7 @@ impl ClusterSettings {
         let (pod_name, pod_uid) = pod.ok_or_else(|| {
             self.refusal_error(
                 "the token is not bound to a pod: mount a projected token, as described in \
-                 docs/node-attestation.md",
+                 `mintmark help node-attestation`",
             )
         })?;
         Ok(AgentPod {

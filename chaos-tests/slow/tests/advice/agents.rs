@@ -49,7 +49,10 @@ async fn an_agent_finds_its_evidence_its_kubelet_and_its_engine_where_it_is_told
         )
     });
     let advice = machine.is_told("evidence", "critical");
-    assert!(advice.contains("docs/node-attestation.md"), "{advice}");
+    assert!(
+        advice.contains("mintmark help node-attestation"),
+        "{advice}"
+    );
     // Simulate the volume that the documentation describes.
     std::fs::write(&token, "secret").unwrap();
     machine.is_rid_of("evidence");

@@ -79,7 +79,7 @@ fn a_lone_server_gets_a_back_up_and_two_more_servers() {
     reconfigure(&mut cluster, "server-3", &kubernetes);
     let advice = third.is_told("kubernetes", "warning");
     assert!(
-        advice.starts_with("create the file as described in docs/node-attestation.md"),
+        advice.starts_with("create the file as described in `mintmark help node-attestation`"),
         "{advice}"
     );
     let root = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();

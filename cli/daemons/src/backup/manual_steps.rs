@@ -106,7 +106,7 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
         ),
         ("server.compromise" | "trust-domain-key.prepare", _) => {
             "the trust-domain key was replaced after the copy, and an attacker may have the restored one: follow \
-             docs/runbooks/compromise.md"
+             `mintmark help runbooks/compromise`"
                 .to_owned()
         }
         _ => format!("failed to reapply {action} for {named}; repeat it on a server"),

@@ -58,7 +58,7 @@ pub async fn check_attestation_evidence(attestor: &dyn NodeAttestor) -> Finding 
         ),
         Err(error) => Finding::new("evidence", Severity::Critical, error.to_string())
             .with_reason("the agent cannot attest, and gets no SVID after its current one expires")
-            .fix("provide the missing evidence; docs/node-attestation.md lists the requirements of each method"),
+            .fix("provide the missing evidence; `mintmark help node-attestation` lists the requirements of each method"),
     }
 }
 

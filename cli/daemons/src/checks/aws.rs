@@ -46,6 +46,6 @@ fn finding(id: &'static str, result: Result<(), String>) -> Finding {
         .with_reason(
             "if the server has the same AWS_* variables as this shell, new nodes cannot attest",
         )
-        .fix("give the server network access to AWS and the permissions listed in docs/guides/cloud-vms.md"),
+        .fix("give the server network access to AWS and the permissions listed in `mintmark help guides/cloud-vms`"),
     }
 }

@@ -40,6 +40,6 @@ fn finding(id: &'static str, cloud: &str, result: Result<(), AttestationError>) 
              or subscriptions were checked")),
         Err(error) => Finding::new(id, Severity::Warning, format!("{method} {error}"))
             .with_reason("if the server has the same credentials as this shell, attestation or pruning fails")
-            .fix(format!("give the server network access and the permissions listed in docs/guides/cloud-vms-{guide}.md")),
+            .fix(format!("give the server network access and the permissions listed in `mintmark help guides/cloud-vms-{guide}`")),
     }
 }

@@ -17,7 +17,7 @@ pub(super) fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
         findings.extend(access.check(disk).err().map(|error| {
             Finding::new("kubernetes", Severity::Warning, describe_with_causes(&error))
                 .with_reason("this server cannot attest that cluster's nodes, read its resources or publish the trust bundle there")
-                .fix("create the file as described in docs/node-attestation.md, or correct `kubeconfig`")
+                .fix("create the file as described in `mintmark help node-attestation`, or correct `kubeconfig`")
         }));
         checked.push(access);
     }

@@ -56,7 +56,8 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
 /// Suggests a retention period only if it would clear the finding.
 fn advice(growth: &AuditGrowth, free: u64, daily: u64) -> String {
     let year = megabytes(daily.saturating_mul(365));
-    let enlarge = format!("enlarge the disk; a year takes {year} (docs/runbooks/full-disk.md)");
+    let enlarge =
+        format!("enlarge the disk; a year takes {year} (`mintmark help runbooks/full-disk`)");
     if growth.erasure_behind {
         return format!(
             "{enlarge}; erasure is behind because it waits for every server and audit sink: see the `quorum` and \

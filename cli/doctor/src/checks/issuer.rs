@@ -26,7 +26,7 @@ use crate::finding::{Finding, Severity};
 /// IDs of the issuer finding and the token finding.
 const ISSUER_FINDING_ID: &str = "issuer";
 const TOKENS_FINDING_ID: &str = "jwt-svids";
-const GUIDE: &str = "see docs/guides/tokens.md";
+const GUIDE: &str = "see `mintmark help guides/tokens`";
 /// Timeout for fetching each of the two documents.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_MAX: usize = 256 * 1024;
@@ -99,7 +99,7 @@ async fn served(channel: Channel, issuer: &str, host: &Host) -> Finding {
 
 /// Compares the issuer's documents with the bundle. Returns the problem and its fix.
 async fn compare(issuer: &str, bundle: &Bundle, host: &Host) -> Result<(), (String, &'static str)> {
-    let unserved = "serve the documents: set `openid.listen` on the servers, and point this host name at them; see docs/guides/tokens.md";
+    let unserved = "serve the documents: set `openid.listen` on the servers, and point this host name at them; see `mintmark help guides/tokens`";
     let address = format!("{issuer}{DISCOVERY_PATH}");
     let discovery: Discovery = fetch(&address, host)
         .await

@@ -7,9 +7,9 @@ use crate::finding::{Finding, Severity};
 
 /// Findings whose advice would make a split cluster worse.
 const MISLEADING_DURING_SPLIT: [&str; 2] = ["quorum", "servers"];
-const RUNBOOK: &str = "docs/runbooks/split-cluster.md";
-const LOST_DISK_RUNBOOK: &str = "docs/runbooks/lost-disk.md";
-const REVERTED_DISK_RUNBOOK: &str = "docs/runbooks/reverted-disk.md";
+const RUNBOOK: &str = "`mintmark help runbooks/split-cluster`";
+const LOST_DISK_RUNBOOK: &str = "`mintmark help runbooks/lost-disk`";
+const REVERTED_DISK_RUNBOOK: &str = "`mintmark help runbooks/reverted-disk`";
 /// Findings that are symptoms of lost commits, and whose advice does not help.
 const CAUSED_BY_LOST_COMMITS: [&str; 4] = ["quorum", "issuance", "states", "replication"];
 

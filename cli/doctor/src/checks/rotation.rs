@@ -117,7 +117,7 @@ fn start_servers_advice(status: &Status) -> Option<String> {
     let otherwise = match status.compromise {
         Some(_) => "a server that is still down four minutes after the removal is removed too",
         None => {
-            "to replace a server whose disk is permanently lost, see docs/runbooks/lost-disk.md"
+            "to replace a server whose disk is permanently lost, see `mintmark help runbooks/lost-disk`"
         }
     };
     (!down.is_empty()).then(|| format!("start {}; {otherwise}", down.join(", ")))

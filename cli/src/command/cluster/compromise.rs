@@ -33,7 +33,7 @@ pub async fn follow(
     };
     // The removal has succeeded, and may have stopped the server that this command was connected to.
     let Ok((channel, status)) = fetched else {
-        let next = "run `mintmark doctor` on a remaining server, and continue with docs/runbooks/compromise.md";
+        let next = "run `mintmark doctor` on a remaining server, and continue with `mintmark help runbooks/compromise`";
         return Ok(vec![("next", next.to_owned())]);
     };
     let (label, outlook) = match &status.compromise {

@@ -152,7 +152,7 @@ pub async fn run(
     let answer = send_with_approval(context, operation, asked, call).await;
     let answer = answer.map_err(|failure| match failure.exit() {
         Exit::Usage => failure.with_next_step(
-            "see docs/guides/audit.md for an example policy; `mintmark witness run` prints a witness's policy \
+            "see `mintmark help guides/audit` for an example policy; `mintmark witness run` prints a witness's policy \
              line",
         ),
         _ => failure,

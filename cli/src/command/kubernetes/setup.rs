@@ -73,7 +73,7 @@ impl Setup {
             "\n1. With kubectl set to cluster {name}, install the agents:\n\n    {}\n\n\
              2. Write the servers' credentials for that cluster to the file {name}:\n\n    {}\n\n\
              3. Copy the file to /etc/mintmark/kubeconfigs/{name} on every server, or into its kubernetes.kubeconfig_dir. Only the server\n   \
-             may read it. For permissions, and for servers that run in Kubernetes, see docs/guides/kubernetes-clusters.md.\n\n\
+             may read it. For permissions, and for servers that run in Kubernetes, see `mintmark help guides/kubernetes-clusters`.\n\n\
              The agents then start without a restart of the servers. `mintmark doctor` reports servers that cannot reach the cluster.\n",
             self.helm_install,
             self.create_kubeconfig.replace('\n', "\n    "),

@@ -238,7 +238,7 @@ const VAULT: &str = r#"# Once: trust the issuer.
 "#;
 
 const KEYCLOAK: &str = r#"# Once for each realm: trust the domain. Keycloak needs the features `spiffe` and `client-auth-federated`, and the
-# address where the servers show the trust bundle: see docs/guides/federation.md.
+# address where the servers show the trust bundle: see `mintmark help guides/federation`.
 kcadm.sh create identity-provider/instances -r {realm} -s alias=spiffe -s providerId=spiffe -s enabled=true \
     -s config.trustDomain=spiffe://{domain} -s config.bundleEndpoint="$BUNDLE_ENDPOINT"
 # The client, for this identity alone.

@@ -489,7 +489,7 @@ impl Linter {
             names.extend(self.functions.keys().map(String::as_str));
             let hint = match suggestion(name, &names) {
                 hint if hint.is_empty() => {
-                    "; docs/guides/policies.md lists the built-in functions".to_owned()
+                    "; `mintmark help guides/policies` lists the built-in functions".to_owned()
                 }
                 hint => hint,
             };
