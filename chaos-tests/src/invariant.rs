@@ -25,14 +25,17 @@ mod call_history;
 mod changes_are_in_the_log;
 mod critical_actions_are_approved;
 mod deleted_entries_get_nothing;
+mod doctor_reports_outages;
 mod entry_calls_are_linearizable;
 mod equal_position_equal_state;
 mod evicted_agents_get_nothing;
+mod failing_servers_release_proxies;
 mod keys_stay_off_disks;
 mod leaders_have_what_is_applied;
 mod nobody_renews_in_a_loop;
 mod node_ids_are_fresh;
 mod one_leader_at_a_time;
+mod only_withdrawals_take_identities;
 mod operators_stay_in_their_roles;
 mod partners_know_active_authorities;
 mod policies_only_forbid;
@@ -42,6 +45,7 @@ mod released_secrets_are_in_the_log;
 mod released_svids_are_in_the_log;
 mod restores_grant_nothing;
 mod serials_are_unique;
+mod service_resumes;
 pub mod sinks_miss_nothing;
 mod suspended_operators_hear_nothing;
 mod svids_are_valid_when_given;
@@ -49,6 +53,8 @@ mod svids_end_with_their_authority;
 mod svids_live_as_entries_say;
 mod token_calls_are_linearizable;
 mod tokens_admit_one_key;
+mod withdrawals;
+mod withdrawals_reach_every_consumer;
 
 #[cfg(test)]
 mod tests;
@@ -158,6 +164,11 @@ impl Invariants {
             Box::new(agent_calls_are_linearizable::AgentCallsAreLinearizable),
             Box::new(authority_calls_are_linearizable::AuthorityCallsAreLinearizable),
             Box::<svids_end_with_their_authority::SvidsEndWithTheirAuthority>::default(),
+            Box::new(withdrawals_reach_every_consumer::WithdrawalsReachEveryConsumer),
+            Box::<only_withdrawals_take_identities::OnlyWithdrawalsTakeIdentities>::default(),
+            Box::<service_resumes::ServiceResumes>::default(),
+            Box::new(failing_servers_release_proxies::FailingServersReleaseProxies),
+            Box::new(doctor_reports_outages::DoctorReportsOutages),
         ])
     }
 

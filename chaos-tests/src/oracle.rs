@@ -21,8 +21,11 @@ use prost::Message as _;
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
 
+use crate::sim::agent::UID_BASE;
 use crate::sim::clock::SimClock;
+use crate::sim::consumers::{ConsumerId, Credential, Delivery};
 use crate::sim::operator::OperatorOrder;
+use crate::sim::probes::DoctorReport;
 use crate::sim::server::TRUST_DOMAIN;
 
 /// An SVID as a workload was given it.
@@ -179,6 +182,13 @@ pub struct Oracle {
     pub attempts: Vec<AttestationAttempt>,
     /// When processes of workloads ended.
     pub processes_ended: Vec<Duration>,
+    /// The credentials that each running consumer would use now.
+    pub consumers: BTreeMap<ConsumerId, Vec<Credential>>,
+    pub deliveries: Vec<Delivery>,
+    /// The latest report of each server, by machine.
+    pub doctor_reports: BTreeMap<String, DoctorReport>,
+    /// The SPIFFE ID path of each entry that was ordered, by key.
+    pub entry_paths: BTreeMap<String, String>,
     entry_ids: BTreeMap<String, String>,
 }
 
@@ -240,12 +250,15 @@ impl Oracle {
     /// Records that a process exited, and drops its SVIDs.
     pub fn record_process_end(&mut self, at: Duration, machine: &str, uid: u32) {
         self.processes_ended.push(at);
+        self.consumers
+            .retain(|id, _| id.machine != machine || UID_BASE + id.user != uid);
         self.held.remove(&(machine.to_owned(), uid));
     }
 
     /// Records that a machine lost power, and drops the SVIDs of its processes.
     pub fn record_machine_end(&mut self, machine: &str) {
         self.held.retain(|(on, _), _| on != machine);
+        self.consumers.retain(|id, _| id.machine != machine);
     }
 
     /// The longest log that a server gave, decoded.
@@ -258,6 +271,9 @@ impl Oracle {
 
     /// Records the start of an operator's call.
     pub fn asked(&mut self, at: Duration, machine: &str, order: &OperatorOrder) -> usize {
+        if let OperatorOrder::CreateEntry { key, path, .. } = order {
+            self.entry_paths.insert(key.clone(), path.clone());
+        }
         self.record_order.push(OrderRecord {
             machine: machine.to_owned(),
             order: order.clone(),

@@ -121,11 +121,11 @@ impl ServerViews {
         told
     }
 
-    /// Whether these servers, of so many members, all run, follow one leader, and have equal states.
+    /// Whether these servers, with so many voters, all run, follow one leader, and have equal states.
     ///
     /// # Errors
     /// Describes the condition that does not hold.
-    pub fn check_agreement(&self, names: &[String], members: usize) -> Result<(), String> {
+    pub fn check_agreement(&self, names: &[String], voters: usize) -> Result<(), String> {
         let mut views = Vec::new();
         for name in names {
             views.push(
@@ -149,7 +149,7 @@ impl ServerViews {
                     view.status.leader
                 ));
             }
-            if view.status.voters.len() != members.min(VOTERS_MAX) || view.status.is_joint_consensus
+            if view.status.voters.len() != voters.min(VOTERS_MAX) || view.status.is_joint_consensus
             {
                 return Err(format!("{name} knows voters {:?}", view.status.voters));
             }

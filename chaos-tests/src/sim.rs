@@ -9,16 +9,22 @@
 
 pub mod agent;
 pub mod approvers;
+pub mod attestor;
 pub mod clock;
 pub mod conditions;
+pub mod consumers;
 pub mod faults;
+pub mod federation;
+pub mod ground_truth;
 pub mod key_services;
+pub mod local_faults;
 pub mod machine;
 pub mod network;
 pub mod operator;
 pub mod partner;
 pub mod plan;
 pub mod power_cuts;
+pub mod probes;
 pub mod remote_operator;
 pub mod role_changes;
 pub mod run;

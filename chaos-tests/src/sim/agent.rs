@@ -22,6 +22,9 @@ use node_agent::workload::procfs::{FileId, OverflowIds, ProcessIds, ProcessInfo}
 use node_agent::workload::unix::{UnixAttestor, UnixOptions};
 use node_agent::{Agent, Config};
 
+use super::attestor::ServiceAttestor;
+use super::consumers::{RETRY_DELAY, broker};
+use super::local_faults::{AttestorFault, SharedLocalFaults};
 use super::plan::RunParameters;
 use super::server::{API_PORT, TRUST_DOMAIN};
 use super::workload;
@@ -29,7 +32,18 @@ use super::world::SharedWorld;
 
 /// Processes of a simulated machine: their user is told by their pid.
 #[derive(Debug)]
-struct SimProc;
+struct SimProc(SharedLocalFaults);
+
+impl SimProc {
+    fn query_user_database(&self) -> io::Result<()> {
+        match self.0.borrow().attestor {
+            Some(AttestorFault::UserDatabase) => {
+                Err(io::Error::other("the user database is unavailable"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
 
 /// The name prefix of the agent machines that race for one token.
 pub const RACER_PREFIX: &str = "racer-";
@@ -73,6 +87,7 @@ impl ProcessInfo for SimProc {
     }
 
     fn user(&self, uid: u32) -> io::Result<Option<UserAccount>> {
+        self.query_user_database()?;
         Ok(Some(UserAccount {
             name: format!("user-{uid}"),
             uid,
@@ -81,6 +96,7 @@ impl ProcessInfo for SimProc {
     }
 
     fn group_names(&self, gids: &[u32]) -> io::Result<BTreeMap<u32, String>> {
+        self.query_user_database()?;
         Ok(gids
             .iter()
             .map(|gid| (*gid, format!("user-{gid}")))
@@ -91,10 +107,12 @@ impl ProcessInfo for SimProc {
 /// One life of an agent.
 pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -> turmoil::Result {
     world.record_process_start(&name);
+    world.lock().oracle.record_machine_end(&name);
     let (token, pin) = world
         .wait_for(|inner| {
             let token = inner.agent_tokens.get(&name)?.clone();
             let pin = inner.oracle.pin?;
+            inner.agent_pins.insert(name.clone(), pin);
             Some((token, pin))
         })
         .await;
@@ -107,21 +125,23 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
     let mut config = Config::in_dir(domain, servers, Path::new("/agent"));
     config.evidence = AttestationEvidence::JoinToken(token);
     config.trust_domain_key = Some(pin);
+    config.broker = Some(broker::options(&name));
     config.workload.unix = UnixOptions {
         discover_path: false,
         hash_size_max: None,
     };
     let attestor = UnixAttestor::new(
         Arc::clone(&host.disk),
-        Arc::new(SimProc),
+        Arc::new(SimProc(machine.local_faults().clone())),
         config.workload.unix,
     );
-    let workloads = WorkloadAttestors::new(vec![Box::new(attestor)]);
+    let services = ServiceAttestor(machine.local_faults().clone());
+    let workloads = WorkloadAttestors::new(vec![Box::new(attestor), Box::new(services)]);
     let socket = config.socket_path.clone();
     world.trace_event(&name, "starts");
     let at = world.time.elapsed();
     world.lock().oracle.record_attestation_start(at, &name);
-    let mut agent = match Agent::start_with_attestors(host, config, workloads).await {
+    let mut agent = match Agent::start_with_attestors(host.clone(), config, workloads).await {
         Ok(agent) => agent,
         Err(error) => {
             let reason = format!("did not start: {}", describe_with_causes(&error));
@@ -145,6 +165,7 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
         let life = workload::run_workload(
             world.clone(),
             name.clone(),
+            host.clone(),
             socket.clone(),
             user,
             shape.clone(),
@@ -153,9 +174,10 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
     }
     let error = agent.wait_for_failure().await;
     agent.stop().await;
-    let mut inner = world.lock();
-    inner.agents.remove(&name);
+    world.lock().agents.remove(&name);
     let reason = format!("ended: {}", describe_with_causes(&error));
-    inner.ended.push((name, reason));
+    world.lock().ended.push((name, reason));
+    // The simulator stops the machine's tasks on return, and consumers have yet to read their last messages.
+    tokio::time::sleep(2 * RETRY_DELAY).await;
     Ok(())
 }

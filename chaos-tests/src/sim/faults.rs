@@ -17,6 +17,7 @@ use super::agent::RACER_PREFIX;
 use super::conditions::SlowConditions;
 use super::disk::{DiskFaults, DiskOperation, Latency};
 use super::key_services::KEY_SERVICE_MACHINES;
+use super::local_faults::LocalFaults;
 use super::plan::{FaultTarget, PlannedFaultKind, RunParameters};
 use super::run::leader;
 use super::world::SharedWorld;
@@ -30,6 +31,8 @@ const SHORTEST_OUTAGE: Duration = Duration::from_millis(100);
 struct Active {
     fault: PlannedFaultKind,
     hits: BTreeSet<String>,
+    /// The leader at that time.
+    leader: Option<String>,
     began: Duration,
     until: Duration,
     /// The fault count of the affected disks when this fault started.
@@ -103,6 +106,31 @@ impl ActiveFaults {
         self.down.contains(name)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.active.is_empty()
+    }
+
+    pub fn has_slow_conditions(&self) -> bool {
+        self.conditions.is_some()
+    }
+
+    /// Returns true if no fault affects either machine or the link between them.
+    pub fn can_talk(&self, one: &str, other: &str) -> bool {
+        !self
+            .active
+            .iter()
+            .any(|active| active.impairs(one, other) || active.impairs(other, one))
+    }
+
+    /// Returns true if packets between a node and a server may vanish without an error.
+    pub fn drops_packets(&self, node: &str, server: &str) -> bool {
+        self.active.iter().any(|active| {
+            matches!(active.fault, PlannedFaultKind::Loss { .. })
+                || active.cuts(node, server)
+                || active.cuts(server, node)
+        })
+    }
+
     /// Whether the process is allowed to exit.
     pub fn may_end_by_itself(&self, name: &str) -> bool {
         self.was_hurt.contains(name) || self.rotten.contains(name)
@@ -164,6 +192,11 @@ impl ActiveFaults {
             | PlannedFaultKind::Restart(who)
             | PlannedFaultKind::Isolate(who)
             | PlannedFaultKind::Mute(who)
+            | PlannedFaultKind::CutFromPeers(who)
+            | PlannedFaultKind::CutFromLeader(who)
+            | PlannedFaultKind::CannotDialLeader(who)
+            | PlannedFaultKind::Attestor { who, .. }
+            | PlannedFaultKind::ReachesOnly { who, .. }
             | PlannedFaultKind::Deafen(who)
             | PlannedFaultKind::DiskFull(who)
             | PlannedFaultKind::SlowDisk { who, .. }
@@ -225,13 +258,12 @@ impl ActiveFaults {
         self.active.push(Active {
             fault: fault.clone(),
             hits,
+            leader: leader(views),
             began: sim.elapsed(),
             until,
             suffered,
         });
-        self.set_key_services(world);
-        self.set_links(sim);
-        self.set_disks(world);
+        self.apply(sim, world);
     }
 
     /// A bit of one of this machine's stores flips, if it has any: not of the copy of the log, which nothing checks again.
@@ -284,10 +316,9 @@ impl ActiveFaults {
     fn set_disks(&mut self, world: &SharedWorld) {
         for name in &self.machines {
             let (mut full, mut faults) = (false, DiskFaults::default());
-            let is_server = self.servers.contains(name) || self.spares.contains(name);
             faults.latency = self
                 .conditions
-                .filter(|_| is_server)
+                .filter(|_| is_server(name))
                 .map(|conditions| Latency {
                     min: Duration::ZERO,
                     max: conditions.disk_stall_max,
@@ -410,9 +441,36 @@ impl ActiveFaults {
                 }
             }
         }
+        self.apply(sim, world);
+    }
+
+    fn apply(&mut self, sim: &mut turmoil::Sim<'static>, world: &SharedWorld) {
         self.set_key_services(world);
         self.set_links(sim);
         self.set_disks(world);
+        self.set_local_faults(world);
+    }
+
+    fn set_local_faults(&self, world: &SharedWorld) {
+        for name in &self.machines {
+            let mut local = LocalFaults::default();
+            for active in self.active.iter().filter(|one| one.hits.contains(name)) {
+                match active.fault {
+                    PlannedFaultKind::ReachesOnly { .. } => local.rejected_hosts.extend(
+                        self.machines
+                            .iter()
+                            .filter(|to| active.impairs(name, to))
+                            .cloned(),
+                    ),
+                    PlannedFaultKind::Attestor { fault, .. } => local.attestor = Some(fault),
+                    PlannedFaultKind::CannotDialLeader(_) => local
+                        .rejected_hosts
+                        .extend(active.leader.clone().filter(|leader| leader != name)),
+                    _ => {}
+                }
+            }
+            world.machine(name).local_faults().send_replace(local);
+        }
     }
 
     fn set_key_services(&self, world: &SharedWorld) {
@@ -510,6 +568,10 @@ fn suffered(fault: &PlannedFaultKind, hits: &BTreeSet<String>, world: &SharedWor
         .sum()
 }
 
+fn is_server(machine: &str) -> bool {
+    machine.starts_with("server-")
+}
+
 impl Active {
     /// Whether agents can reach no server, or do not run.
     fn keeps_agents_away(&self) -> bool {
@@ -520,12 +582,43 @@ impl Active {
         )
     }
 
+    /// Returns true if this fault affects `from`, or its messages to `to`.
+    fn impairs(&self, from: &str, to: &str) -> bool {
+        match self.fault {
+            PlannedFaultKind::Loss { .. } | PlannedFaultKind::Delay { .. } => true,
+            // One server's clock can move the cluster's time, which pauses all servers.
+            PlannedFaultKind::Skew { .. } => {
+                self.hits.iter().any(|name| name == from || is_server(name))
+            }
+            PlannedFaultKind::Crash(_)
+            | PlannedFaultKind::Restart(_)
+            | PlannedFaultKind::DiskFull(_)
+            | PlannedFaultKind::SlowDisk { .. }
+            | PlannedFaultKind::DiskErrors { .. } => self.hits.contains(from),
+            PlannedFaultKind::CannotDialLeader(_) => from != to && self.is_link_to_leader(from, to),
+            PlannedFaultKind::ReachesOnly { server, .. } => {
+                self.hits.contains(from) && to != format!("server-{server}")
+            }
+            _ => from != to && self.cuts(from, to),
+        }
+    }
+
+    fn is_link_to_leader(&self, from: &str, to: &str) -> bool {
+        self.hits.contains(from) && self.leader.as_deref() == Some(to)
+    }
+
     fn cuts(&self, from: &str, to: &str) -> bool {
         let (hits_from, hits_to) = (self.hits.contains(from), self.hits.contains(to));
         match &self.fault {
             PlannedFaultKind::Isolate(_) => hits_from != hits_to,
             PlannedFaultKind::Mute(_) => hits_from && !hits_to,
             PlannedFaultKind::Deafen(_) => hits_to && !hits_from,
+            PlannedFaultKind::CutFromPeers(_) => {
+                (hits_from || hits_to) && is_server(from) && is_server(to)
+            }
+            PlannedFaultKind::CutFromLeader(_) => {
+                self.is_link_to_leader(from, to) || self.is_link_to_leader(to, from)
+            }
             PlannedFaultKind::Bridge => {
                 let ends = [from, to];
                 ends.contains(&"server-1") && ends.contains(&"server-3")

@@ -14,6 +14,7 @@ use mintmark_runtime::testing::MemoryNetwork;
 
 use super::clock::{SimClock, SimTime};
 use super::disk::SimDisk;
+use super::local_faults::SharedLocalFaults;
 use super::network::SimNetwork;
 
 /// A machine. A clone is the same one.
@@ -26,6 +27,7 @@ struct Inner {
     seed: u64,
     lives: AtomicU64,
     clock: SimClock,
+    local_faults: SharedLocalFaults,
     disk: Mutex<SimDisk>,
     sockets: Mutex<MemoryNetwork>,
 }
@@ -38,6 +40,7 @@ impl SimMachine {
             seed,
             lives: AtomicU64::new(0),
             clock: SimClock::new(time),
+            local_faults: SharedLocalFaults::default(),
             disk: Mutex::new(SimDisk::new(seed ^ name_hash(name))),
             sockets: Mutex::new(MemoryNetwork::new()),
         }))
@@ -50,6 +53,10 @@ impl SimMachine {
 
     pub fn clock(&self) -> &SimClock {
         &self.0.clock
+    }
+
+    pub fn local_faults(&self) -> &SharedLocalFaults {
+        &self.0.local_faults
     }
 
     pub fn disk(&self) -> SimDisk {
@@ -77,7 +84,12 @@ impl SimMachine {
         Host {
             clock: Arc::new(self.0.clock.clone()),
             entropy: Arc::new(SeededEntropy::new(self.0.seed).fork(&purpose)),
-            network: Arc::new(SimNetwork::new(&self.0.name, sockets, disk.clone())),
+            network: Arc::new(SimNetwork::new(
+                &self.0.name,
+                sockets,
+                disk.clone(),
+                self.0.local_faults.clone(),
+            )),
             disk: Arc::new(disk.clone()),
             outbound: Arc::default(),
         }

@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use turmoil::net::TcpStream;
 
 use super::disk::SimDisk;
+use super::local_faults::SharedLocalFaults;
 
 /// The maximum number of bytes that a connection buffers until it is flushed. Signature lengths
 /// vary randomly by a few bytes, and HTTP/2 splits a write above a certain size in two. If each
@@ -35,19 +36,26 @@ pub struct SimNetwork {
     name: String,
     sockets: MemoryNetwork,
     disk: SimDisk,
+    faults: SharedLocalFaults,
 }
 
 impl SimNetwork {
     /// The network of the machine `name`, whose processes share `sockets`, and which has power as long as its disk.
-    pub fn new(name: &str, sockets: MemoryNetwork, disk: SimDisk) -> Self {
+    pub fn new(
+        name: &str,
+        sockets: MemoryNetwork,
+        disk: SimDisk,
+        faults: SharedLocalFaults,
+    ) -> Self {
         Self {
             name: name.to_owned(),
             sockets,
             disk,
+            faults,
         }
     }
 
-    fn powered(&self, stream: BoxStream, to: impl std::fmt::Display) -> BoxStream {
+    fn powered(&self, stream: BoxStream, to: impl std::fmt::Display) -> Box<Powered> {
         let kind = format!("Send to {to}");
         Box::new(Powered::new(stream, self.disk.clone(), kind))
     }
@@ -64,9 +72,16 @@ impl SimNetwork {
 #[async_trait]
 impl Network for SimNetwork {
     async fn connect(&self, address: &Address) -> io::Result<BoxStream> {
+        let firewall = Firewall {
+            faults: self.faults.clone(),
+            host: address.host().to_owned(),
+        };
+        firewall.check()?;
         let host = (address.host(), address.port());
         let stream = gathering(TcpStream::connect(host).await?);
-        Ok(self.powered(stream, address.host()))
+        let mut stream = self.powered(stream, address.host());
+        stream.firewall = Some(firewall);
+        Ok(stream)
     }
 
     async fn listen(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
@@ -133,6 +148,21 @@ impl Listener for PoweredListener {
     }
 }
 
+/// The rule for outgoing connections to one host.
+struct Firewall {
+    faults: SharedLocalFaults,
+    host: String,
+}
+
+impl Firewall {
+    fn check(&self) -> io::Result<()> {
+        match self.faults.borrow().rejected_hosts.contains(&self.host) {
+            true => Err(io::ErrorKind::ConnectionRefused.into()),
+            false => Ok(()),
+        }
+    }
+}
+
 /// A connection that stalls while the machine has no power.
 struct Powered {
     stream: BoxStream,
@@ -141,6 +171,7 @@ struct Powered {
     /// Whether anything was written since the last flush. The writes between two flushes are one
     /// effect.
     is_sending: bool,
+    firewall: Option<Firewall>,
 }
 
 impl Powered {
@@ -150,6 +181,7 @@ impl Powered {
             disk,
             kind,
             is_sending: false,
+            firewall: None,
         }
     }
 
@@ -206,6 +238,7 @@ impl AsyncWrite for Powered {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.firewall.as_ref().map_or(Ok(()), Firewall::check)?;
         let flushed = self
             .powered()
             .map_or(Poll::Pending, |stream| stream.poll_flush(context));

@@ -34,6 +34,9 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::agent::UID_BASE;
+use super::attestor::first_entry_selectors;
+use super::federation::{FOREIGN_DOMAIN, delete_federation, federate};
 use super::remote_operator::RoleTrial;
 use super::role_changes::{self, RoleChange};
 use super::server::TRUST_DOMAIN;
@@ -90,6 +93,8 @@ pub enum OperatorOrder {
         /// Name among the entries of this run.
         key: String,
     },
+    /// End the federation with the foreign trust domain.
+    DeleteFederation,
     /// Give the workload of an entry a secret.
     GiveSecret {
         /// Name among the entries of this run.
@@ -253,11 +258,20 @@ async fn obey(
             parent,
             path,
             uid,
-        } => create(world, admin, key, entry_message(parent, path, *uid)).await,
+        } => {
+            create(
+                world,
+                admin,
+                key,
+                workload_entry(admin, parent, path, *uid).await?,
+            )
+            .await
+        }
         OperatorOrder::UpdateEntry { key, ttl_seconds } => {
             update(world, admin, key, *ttl_seconds).await
         }
         OperatorOrder::DeleteEntry { key } => delete(world, admin, key).await,
+        OperatorOrder::DeleteFederation => delete_federation(admin).await,
         OperatorOrder::GiveSecret { key } => give_secret(world, admin, key).await,
         OperatorOrder::ReadEntry { key } => read(world, admin, key).await,
         OperatorOrder::Ban { agent } => {
@@ -358,7 +372,7 @@ async fn server_token(
 ) -> Result<OperatorAnswer, Status> {
     let request = CreateServerTokenRequest {
         ttl_seconds: 600,
-        non_voter: false,
+        non_voter: world.lock().non_voters.contains(machine),
     };
     let made = ClusterClient::new(admin.clone())
         .create_server_token(request)
@@ -399,6 +413,31 @@ pub(super) fn entry_message(parent: &str, path: &str, uid: u32) -> types::Entry 
         }],
         ..types::Entry::default()
     }
+}
+
+/// Builds a workload's entry, and creates the federation that it refers to.
+async fn workload_entry(
+    admin: &Channel,
+    parent: &str,
+    path: &str,
+    uid: u32,
+) -> Result<types::Entry, Status> {
+    let mut entry = entry_message(parent, path, uid);
+    if path.starts_with("/extra/") {
+        return Ok(entry);
+    }
+    let selectors = first_entry_selectors(uid).into_iter();
+    entry.selectors = selectors
+        .map(|one| types::Selector {
+            r#type: one.kind().to_owned(),
+            value: one.value().to_owned(),
+        })
+        .collect();
+    if uid == UID_BASE {
+        federate(admin).await?;
+        entry.federates_with.push(FOREIGN_DOMAIN.to_owned());
+    }
+    Ok(entry)
 }
 
 pub(super) fn seen_entry(entry: &types::Entry) -> EntrySeen {

@@ -6,6 +6,7 @@
 //! `run` executes the plan.
 
 pub mod roles;
+mod service;
 
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use super::conditions::SlowConditions;
 use super::key_services::{
     FIRST_KEY_SERVICE_SEED, KEY_SERVICE_MACHINES, KeyServiceFault, RECOVERY_LIMIT,
 };
+use super::local_faults::AttestorFault;
 use super::partner::{FIRST_PARTNER_SEED, PARTNER_CA_TTL_SECONDS};
 use super::power_cuts::PowerCut;
 use super::remote_operator::RoleTrial;
@@ -29,6 +31,8 @@ pub struct RunParameters {
     pub seed: u64,
     /// Servers, 1 to 9.
     pub servers: u32,
+    /// How many of them, from the last, do not vote.
+    pub non_voters: u32,
     /// Servers that may join later: 0 or 1.
     pub spares: u32,
     pub agents: u32,
@@ -52,6 +56,10 @@ pub struct RunParameters {
     pub ca_ttl_seconds: u64,
     /// Lifetime of X.509-SVIDs.
     pub svid_ttl_seconds: u64,
+    /// Lifetime of the agents' own SVIDs, if it differs.
+    pub agent_ttl_seconds: Option<u64>,
+    /// A fault that follows the healing, and lasts until `doctor` must report it.
+    pub long_outage: Option<PlannedFaultKind>,
     /// Hybrid signatures.
     pub hybrid: bool,
     /// Log entries between two snapshots.
@@ -100,6 +108,19 @@ pub enum PlannedFaultKind {
     Deafen(FaultTarget),
     /// Servers 1 and 3 reach server 2 and not each other.
     Bridge,
+    /// These servers reach no other server, but agents still reach them.
+    CutFromPeers(FaultTarget),
+    /// Nothing passes between this server and the leader.
+    CutFromLeader(FaultTarget),
+    /// This server cannot connect to the leader, but the leader can connect to it.
+    CannotDialLeader(FaultTarget),
+    /// A firewall lets this node connect to only one server.
+    ReachesOnly { who: FaultTarget, server: u32 },
+    /// A dependency of a node's workload attestors fails.
+    Attestor {
+        who: FaultTarget,
+        fault: AttestorFault,
+    },
     /// Part of the messages is lost, and with them connections.
     Loss {
         /// Of ten thousand messages.
@@ -162,6 +183,14 @@ impl PlannedFaultKind {
             Self::Mute(_) => "one-way cut, outgoing",
             Self::Deafen(_) => "one-way cut, incoming",
             Self::Bridge => "bridge partition",
+            Self::CutFromPeers(_) => "server cut off from its peers",
+            Self::CutFromLeader(_) => "server cut off from the leader",
+            Self::CannotDialLeader(_) | Self::ReachesOnly { .. } => "one-way firewall",
+            Self::Attestor { fault, .. } => match fault {
+                AttestorFault::Stalled => "stalled workload attestor",
+                AttestorFault::Down => "workload attestor down",
+                AttestorFault::UserDatabase => "user database down",
+            },
             Self::Loss { .. } => "message loss",
             Self::Delay { .. } => "delay and reorder",
             Self::Skew { .. } => "clock skew and jump",
@@ -181,7 +210,7 @@ impl PlannedFaultKind {
 }
 
 /// All kinds of faults but those of key services, as coverage tables call them.
-pub const FAULT_KINDS: [&str; 20] = [
+pub const FAULT_KINDS: [&str; 26] = [
     "crash of an agent",
     "total outage of servers",
     "crash of the leader",
@@ -194,6 +223,12 @@ pub const FAULT_KINDS: [&str; 20] = [
     "one-way cut, outgoing",
     "one-way cut, incoming",
     "bridge partition",
+    "server cut off from its peers",
+    "server cut off from the leader",
+    "one-way firewall",
+    "stalled workload attestor",
+    "workload attestor down",
+    "user database down",
     "message loss",
     "delay and reorder",
     "clock skew and jump",
@@ -230,6 +265,8 @@ pub enum OperatorAction {
     },
     /// Removes the oldest such entry.
     DeleteEntry,
+    /// Ends the federation with the foreign trust domain.
+    DeleteFederation,
     /// Reads the youngest such entry.
     ReadEntry,
     /// Reads an agent's status.
@@ -299,7 +336,8 @@ impl SimulationPlan {
     /// The plan of a seed.
     pub fn from_seed(seed: u64) -> Self {
         let mut draws = SmallRng::seed_from_u64(seed);
-        let shape = shape(seed, &mut draws);
+        let mut shape = shape(seed, &mut draws);
+        service::extend_shape(&mut shape);
         let mut faults = faults(&shape, &mut draws);
         let mut deeds = deeds(&shape, &mut draws);
         repetitions(&shape, &mut deeds);
@@ -310,6 +348,7 @@ impl SimulationPlan {
         deeds.sort_by_key(|(at, _, _)| *at);
         power_cuts(&shape, &mut faults);
         key_service_faults(&shape, &mut faults);
+        service::extend_chaos(&shape, &mut faults, &mut deeds);
         Self {
             shape,
             faults,
@@ -321,6 +360,7 @@ impl SimulationPlan {
     /// The same run without faults.
     pub fn without_faults(mut self) -> Self {
         self.faults.clear();
+        self.shape.long_outage = None;
         self
     }
 }
@@ -333,6 +373,7 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
     RunParameters {
         seed,
         servers,
+        non_voters: 0,
         spares: u32::from(draws.gen_ratio(1, 3)),
         agents: draws.gen_range(2..4),
         workloads: draws.gen_range(1..4),
@@ -353,6 +394,8 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
             false => svid_ttl_seconds * draws.gen_range(6..9),
         },
         svid_ttl_seconds,
+        agent_ttl_seconds: None,
+        long_outage: None,
         hybrid: draws.gen_ratio(1, 8),
         snapshot_entries: draws.gen_range(20..80),
         latency_max_ms: draws.gen_range(2..40),
@@ -579,7 +622,7 @@ fn departure(
     let rots = faults
         .iter()
         .any(|planned| matches!(planned.fault, PlannedFaultKind::Rot(_)));
-    if !draws.gen_ratio(1, 5) || (rots && shape.servers <= 3) {
+    if !draws.gen_ratio(1, 5) || (rots && shape.servers - shape.non_voters <= 3) {
         return;
     }
     let chaos = u64::try_from(shape.chaos.as_millis()).unwrap_or(u64::MAX);

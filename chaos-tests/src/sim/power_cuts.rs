@@ -85,6 +85,7 @@ pub fn power_cut_script() -> SimulationPlan {
         shape: RunParameters {
             seed: SEED,
             servers: 3,
+            non_voters: 0,
             spares: 1,
             agents: 2,
             workloads: 1,
@@ -97,6 +98,8 @@ pub fn power_cut_script() -> SimulationPlan {
             key_services: false,
             ca_ttl_seconds: 48,
             svid_ttl_seconds: 8,
+            agent_ttl_seconds: None,
+            long_outage: None,
             hybrid: false,
             snapshot_entries: 20,
             latency_max_ms: 5,

@@ -11,6 +11,7 @@ mod deletion_and_ban;
 mod evicting;
 mod federating;
 mod key_service_outage;
+mod long_outage;
 mod losing_power;
 mod registering;
 mod server_removal;
@@ -29,6 +30,7 @@ use rand::rngs::SmallRng;
 use super::agent::RACER_PREFIX;
 use super::disk::MachineEffects;
 use super::faults::{self, ActiveFaults};
+use super::ground_truth::SAMPLE_INTERVAL;
 use super::key_services::{KEY_SERVICE_MACHINES, KeyServices};
 use super::machine::SimMachine;
 use super::operator::{KEYED_ENTRY_PREFIX, OperatorOrder};
@@ -206,6 +208,11 @@ impl<'p> Simulation<'p> {
         let instants = SimulatedInstants::begin();
         let shape = &plan.shape;
         let world = SharedWorld::new();
+        let non_voters = server_names(shape)
+            .into_iter()
+            .rev()
+            .take(shape.non_voters as usize);
+        world.lock().non_voters = non_voters.collect();
         let mut sim = turmoil::Builder::new()
             .rng_seed(shape.seed)
             .simulation_duration(Duration::from_secs(100_000))
@@ -280,6 +287,8 @@ impl<'p> Simulation<'p> {
         self.world.trace_event("driver", "the healing begins");
         self.heal()?;
         self.give_up_lost_servers()?;
+        self.run_long_outage()?;
+        self.check_findings_clear()?;
         self.check_authority_withdrawal()?;
         self.check_suspension()?;
         self.check_deletion_and_ban()?;
@@ -351,8 +360,24 @@ impl<'p> Simulation<'p> {
                 self.node_ids.insert(name.clone(), view.node_id);
             }
         }
+        self.sample_ground_truth(at);
         self.invariants
             .after_step(at, &self.plan.shape, &self.views, &self.world.lock())
+    }
+
+    fn sample_ground_truth(&self, at: Duration) {
+        let mut world = self.world.lock();
+        if !self.is_set_up || at < world.truth.sampled_at + SAMPLE_INTERVAL {
+            return;
+        }
+        let members: Vec<&String> = self
+            .node_ids
+            .keys()
+            .filter(|name| !self.has_left(name))
+            .collect();
+        let mut truth = std::mem::take(&mut world.truth);
+        truth.sample(at, &members, &self.faults, &self.views, &world);
+        world.truth = truth;
     }
 
     /// Takes note of agents that were let in.
@@ -601,6 +626,7 @@ impl<'p> Simulation<'p> {
                 let agent = inner.agent_ids[&name].clone();
                 Some(OperatorOrder::Ban { agent })
             }
+            OperatorAction::DeleteFederation => Some(OperatorOrder::DeleteFederation),
             OperatorAction::Rotate => Some(OperatorOrder::Rotate),
             OperatorAction::Taint { old: false } => {
                 self.signing_authority().map(OperatorOrder::Taint)
@@ -797,7 +823,7 @@ impl<'p> Simulation<'p> {
         Ok(())
     }
 
-    /// How many servers there are to be, and the names of those that are not given up.
+    /// How many voters there are to be, and the names of the servers that are not given up.
     fn members(&self) -> (usize, Vec<String>) {
         let shape = &self.plan.shape;
         let mut members = server_names(shape);
@@ -806,7 +832,10 @@ impl<'p> Simulation<'p> {
         }
         members.retain(|name| !self.has_left(name));
         let running = members.iter().filter(|name| !self.is_gone(name));
-        (members.len(), running.cloned().collect())
+        let voters = members
+            .iter()
+            .filter(|name| !self.world.lock().non_voters.contains(*name));
+        (voters.count(), running.cloned().collect())
     }
 
     /// Whether it was given up. A machine whose power came back after that may run again.

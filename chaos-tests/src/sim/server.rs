@@ -14,6 +14,7 @@ use super::approvers;
 use super::operator;
 use super::partner::BUNDLE_ENDPOINT_PORT;
 use super::plan::RunParameters;
+use super::probes::run_probes;
 use super::world::SharedWorld;
 
 pub const API_PORT: u16 = 8081;
@@ -74,9 +75,16 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
         server.consensus().clone(),
         shape,
     ));
+    let probes = Box::pin(run_probes(
+        &world,
+        &name,
+        server.host().clone(),
+        server.admin_socket().clone(),
+    ));
     let error = tokio::select! {
         error = server.wait_for_failure() => error,
         () = operator => unreachable!("an operator never leaves"),
+        () = probes => unreachable!("probes never end"),
         () = people => unreachable!("people never leave"),
     };
     let mut inner = world.lock();
@@ -106,7 +114,7 @@ fn config(name: &str, shape: &RunParameters, join: Option<RawJoin>) -> RawConfig
             ca: seconds(shape.ca_ttl_seconds),
             x509_svid: seconds(shape.svid_ttl_seconds),
             jwt_svid: None,
-            agent_svid: None,
+            agent_svid: shape.agent_ttl_seconds.and_then(seconds),
         },
         settings: RawSettings {
             pq: shape.hybrid.then(|| "hybrid".to_owned()),

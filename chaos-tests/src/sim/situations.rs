@@ -1,6 +1,6 @@
 //! Counts the situations that faults and operator actions are meant to coincide with.
 //!
-//! A situation counts when it is observed, not when it is planned. Only the chaos phase counts, so
+//! A situation counts when it is observed, not when it is planned. Only periods with faults count, so
 //! that setup and healing are not mistaken for load.
 //!
 //! Faults are counted separately, in `faults`.
@@ -33,6 +33,12 @@ const CREATION: &str = "an entry is made";
 const CHANGE: &str = "an entry is changed";
 /// An operator deleted an entry.
 const DELETION: &str = "an entry is deleted";
+/// An operator ended the federation.
+const DEFEDERATION: &str = "a federation is deleted";
+/// The cluster had a non-voter.
+const NON_VOTER: &str = "a server does not vote";
+/// `doctor` ran while an outage was due to be reported.
+pub const LONG_OUTAGE: &str = "doctor reports a long outage";
 /// A request came twice under one idempotency key, and was answered twice.
 const REPETITION: &str = "a request is repeated under its key";
 /// An operator changed or read something through a role.
@@ -57,7 +63,7 @@ const CATCHING_UP: &str = "a server catches up by a snapshot";
 const CHURN: &str = "a workload ends";
 
 /// All of them.
-pub const SITUATIONS: [&str; 20] = [
+pub const SITUATIONS: [&str; 23] = [
     RACE,
     BAN,
     LONG_ABSENCE,
@@ -67,6 +73,9 @@ pub const SITUATIONS: [&str; 20] = [
     CREATION,
     CHANGE,
     DELETION,
+    DEFEDERATION,
+    NON_VOTER,
+    LONG_OUTAGE,
     REPETITION,
     ROLE,
     NO_ROLE,
@@ -189,6 +198,7 @@ impl SituationCounts {
                 },
                 OperatorOrder::UpdateEntry { .. } => CHANGE,
                 OperatorOrder::DeleteEntry { .. } => DELETION,
+                OperatorOrder::DeleteFederation => DEFEDERATION,
                 OperatorOrder::Try { .. } => ROLE,
                 _ => continue,
             };
@@ -198,6 +208,7 @@ impl SituationCounts {
             matches!(asked.order, OperatorOrder::Try { .. })
                 && matches!(asked.answered, Some((_, OperatorAnswer::Refused(_))))
         });
+        self.add(NON_VOTER, world.non_voters.len() as u64);
         self.add(NO_ROLE, refused.count() as u64);
         let ended = world.oracle.processes_ended.iter();
         let ended = ended.filter(|at| **at >= began).count();

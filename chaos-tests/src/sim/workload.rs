@@ -6,10 +6,13 @@
 //!
 //! The SVIDs that it receives are verified in `crate::oracle`.
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{FutureExt as _, join_all};
+use mintmark_runtime::Host;
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::testing::MemoryProcess;
 use mintmark_workload_api::client::Client;
@@ -18,18 +21,18 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::agent::{PIDS_PER_UID, UID_BASE};
+use super::consumers::envoy::{self, Resource};
+use super::consumers::{Consumer, ConsumerKind, Credential, RETRY_DELAY, broker, files};
 use super::machine::name_hash;
 use super::plan::RunParameters;
-use super::workload_secrets::ask_for_secrets;
+use super::workload_secrets::{ask_for_secrets, watch_secret};
 use super::world::SharedWorld;
-
-/// The delay before a workload retries.
-const PAUSE: Duration = Duration::from_millis(300);
 
 /// The workload of user number `user` on this machine, for as long as the machine runs.
 pub async fn run_workload(
     world: SharedWorld,
     machine: String,
+    mut host: Host,
     socket: PathBuf,
     user: u32,
     shape: RunParameters,
@@ -42,7 +45,8 @@ pub async fn run_workload(
         let pid = uid * PIDS_PER_UID + process;
         let memory = MemoryProcess::new(pid, uid, uid);
         let length = Duration::from_millis(draws.gen_range(5_000..60_000));
-        let life = run(&world, &machine, &socket, uid, &memory, shape.secrets);
+        host.network = Arc::new(world.machine(&machine).sockets().for_process(&memory));
+        let life = run(&world, &machine, &host, &socket, user, &shape);
         let _ = tokio::time::timeout(length, life).await;
         memory.kill();
         let at = world.time.elapsed();
@@ -54,44 +58,82 @@ pub async fn run_workload(
 async fn run(
     world: &SharedWorld,
     machine: &str,
+    host: &Host,
     socket: &Path,
-    uid: u32,
-    process: &MemoryProcess,
-    has_secret: bool,
+    user: u32,
+    shape: &RunParameters,
 ) {
-    let sockets = world.machine(machine).sockets().for_process(process);
     let options = ChannelOptions {
         connect_timeout: Duration::from_secs(2),
         ..ChannelOptions::default()
     };
     let target = DialTarget::Unix(socket.to_owned());
-    let channel = create_channel(Arc::new(sockets), target, options);
-    let mut client = Client::over(channel.clone());
-    let tokens = ask_for_tokens(world, machine, uid, client.clone());
-    let updates = follow(world, machine, uid, &mut client);
-    if has_secret {
-        let secrets = ask_for_secrets(world, machine, uid - UID_BASE, channel);
-        tokio::join!(tokens, updates, secrets);
-    } else {
-        tokio::join!(tokens, updates);
+    let channel = create_channel(Arc::clone(&host.network), target, options);
+    let client = Client::over(channel.clone());
+    let start = |kind| Consumer::start(world, machine, user, kind);
+    let envoy = |resource| envoy::subscribe(world, machine, &channel, resource).boxed_local();
+    let mut tasks = vec![
+        ask_for_tokens(world, machine, UID_BASE + user, client.clone()).boxed_local(),
+        follow(world, machine, user, client.clone()).boxed_local(),
+    ];
+    if shape.secrets {
+        tasks.push(ask_for_secrets(world, machine, user, channel.clone()).boxed_local());
+    }
+    if user == 0 {
+        tasks.extend(
+            [
+                Resource::Certificate,
+                Resource::OwnBundle,
+                Resource::ForeignBundle,
+            ]
+            .map(envoy),
+        );
+        // Consecutive nodes alternate, so every run has both.
+        tasks.push(match (name_hash(machine) ^ shape.seed).is_multiple_of(2) {
+            true => files::export(start(ConsumerKind::Files), host, channel.clone()).boxed_local(),
+            false => broker::run(start(ConsumerKind::Broker), host, client).boxed_local(),
+        });
+        if shape.secrets {
+            tasks.push(envoy(Resource::Secret));
+            tasks.push(
+                watch_secret(start(ConsumerKind::SecretStream), machine, channel.clone())
+                    .boxed_local(),
+            );
+        }
+    }
+    join_all(tasks).await;
+}
+
+/// Follows the stream of SVIDs, forever. As the specification requires, only a denial discards them.
+async fn follow(world: &SharedWorld, machine: &str, user: u32, mut client: Client) {
+    let consumer = Consumer::start(world, machine, user, ConsumerKind::WorkloadApi);
+    loop {
+        let Err(error) = read_stream(world, machine, UID_BASE + user, &consumer, &mut client).await;
+        if error.is_no_identity() {
+            consumer.hold(Vec::new());
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Follows the stream of SVIDs, forever.
-async fn follow(world: &SharedWorld, machine: &str, uid: u32, client: &mut Client) {
+async fn read_stream(
+    world: &SharedWorld,
+    machine: &str,
+    uid: u32,
+    consumer: &Consumer,
+    client: &mut Client,
+) -> Result<Infallible, ClientError> {
+    let mut stream = client.watch_x509().await?;
     loop {
-        if let Ok(mut stream) = client.watch_x509().await {
-            while let Ok(update) = stream.next().await {
-                let now = world.machine(machine).clock().clone();
-                let at = world.time.elapsed();
-                let mut inner = world.lock();
-                let what = inner.oracle.received(at, &now, machine, uid, update);
-                inner
-                    .trace
-                    .add(at, machine, &format!("user {uid} has {what}"));
-            }
-        }
-        tokio::time::sleep(PAUSE).await;
+        let update = stream.next().await?;
+        consumer.hold(Credential::from_update(&update));
+        let now = world.machine(machine).clock().clone();
+        let at = world.time.elapsed();
+        let mut inner = world.lock();
+        let what = inner.oracle.received(at, &now, machine, uid, update);
+        inner
+            .trace
+            .add(at, machine, &format!("user {uid} has {what}"));
     }
 }
 

@@ -15,6 +15,7 @@ use mintmark_workload_api::client::SecurityHeader;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::consumers::{Consumer, Credential, RETRY_DELAY};
 use super::operator::entry_id;
 use super::world::SharedWorld;
 use crate::oracle::OperatorAnswer;
@@ -56,6 +57,30 @@ pub(super) async fn give_secret(
         .allow_entry(AllowEntryRequest { name, entry_id })
         .await?;
     Ok(OperatorAnswer::Done)
+}
+
+/// Follows the secret of the machine's first user forever, and keeps it unless the agent denies it.
+pub(super) async fn watch_secret(consumer: Consumer, machine: &str, channel: Channel) {
+    let name = secret_name(&format!("{machine}/0"));
+    let mut client = WorkloadSecretsClient::with_interceptor(channel, SecurityHeader);
+    loop {
+        let stream = async {
+            let request = WatchSecretRequest { name: name.clone() };
+            let mut values = client.watch_secret(request).await?.into_inner();
+            while values.message().await?.is_some() {
+                consumer.hold(vec![Credential::Secret]);
+            }
+            Ok::<(), Status>(())
+        };
+        if stream
+            .await
+            .is_err_and(|status| status.code() == Code::PermissionDenied)
+        {
+            consumer.hold(Vec::new());
+            tokio::time::sleep(PERIOD).await;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 }
 
 /// Polls the agent for this workload's secret forever.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mintmark_consensus::Consensus;
 use mintmark_identity::key_manager::SigningKey;
+use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_runtime::metrics::Metrics;
 use node_agent::cache::cache_file::SavedCachePosition;
 use node_agent::cache::state::AgentState;
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 
 use super::approvers;
 use super::clock::SimTime;
+use super::ground_truth::GroundTruth;
 use super::key_services::KeyServices;
 use super::machine::SimMachine;
 use super::operator::OperatorOrder;
@@ -53,6 +55,8 @@ pub struct WorldState {
     pub agent_ids: BTreeMap<String, String>,
     /// Machines whose agent was banned, or is about to be.
     pub banned: BTreeSet<String>,
+    /// Machines whose server joins as a non-voter.
+    pub non_voters: BTreeSet<String>,
     /// Tokens and pin of joining servers, by machine, once they are made.
     pub server_tokens: BTreeMap<String, (String, String)>,
     /// Id and secret of the API keys of people, by machine, once they are made.
@@ -67,6 +71,11 @@ pub struct WorldState {
     pub partner: Option<PartnerState>,
     /// In runs that have them.
     pub key_services: Option<Arc<KeyServices>>,
+    /// The pin in each agent's configuration, by machine.
+    pub agent_pins: BTreeMap<String, TrustDomainKeyPin>,
+    /// When the driver last requested a run of `doctor` on every server.
+    pub doctor_requested_at: Option<Duration>,
+    pub truth: GroundTruth,
     /// The recorded observations.
     pub oracle: Oracle,
     pub trace: EventTrace,
@@ -97,6 +106,7 @@ impl SharedWorld {
                 agent_tokens: BTreeMap::new(),
                 agent_ids: BTreeMap::new(),
                 banned: BTreeSet::new(),
+                non_voters: BTreeSet::new(),
                 server_tokens: BTreeMap::new(),
                 api_keys: BTreeMap::new(),
                 approver_keys: approvers::make_keys(),
@@ -104,6 +114,9 @@ impl SharedWorld {
                 ended: Vec::new(),
                 partner: None,
                 key_services: None,
+                agent_pins: BTreeMap::new(),
+                doctor_requested_at: None,
+                truth: GroundTruth::default(),
                 oracle: Oracle::default(),
                 trace: EventTrace::default(),
             })),

@@ -31,7 +31,10 @@ const LAYERS: [(&str, &[&str]); 10] = [
         "benches",
         &["chaos-tests", "workload-api", "ca-server", "node-agent"],
     ),
-    ("chaos-tests", &["workload-api", "ca-server", "node-agent"]),
+    (
+        "chaos-tests",
+        &["workload-api", "client", "cli", "ca-server", "node-agent"],
+    ),
 ];
 
 fn cargo(arguments: &[&str]) -> String {

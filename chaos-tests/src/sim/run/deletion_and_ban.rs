@@ -46,6 +46,8 @@ impl Simulation<'_> {
             this.has(&name, &id).then_some(()).ok_or_else(missing)
         })?;
 
+        // It may be deleted already, so the response does not matter.
+        self.order(&self.members().1[0], OperatorOrder::DeleteFederation);
         let key = KEY.to_owned();
         let deleted = self.run_order(OperatorOrder::DeleteEntry { key })?;
         self.run_and_watch(GONE, deleted, |this| {
@@ -54,6 +56,13 @@ impl Simulation<'_> {
         })?;
 
         self.world.lock().banned.insert(name.clone());
+        // Envoy and the files use only the first entry. In the other runs, the ban takes it from them.
+        if self.plan.shape.seed.is_multiple_of(3) {
+            self.run_order(OperatorOrder::DeleteEntry {
+                key: format!("{name}/0"),
+            })?;
+            self.run_for(WATCH)?;
+        }
         let banned = self.run_order(OperatorOrder::Ban { agent })?;
         self.run_and_watch(GONE, banned, |this| {
             let serves = this.serves(&name) || this.was_given(&name, banned + WITHDRAWAL_GRACE);

@@ -8,12 +8,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mintmark_identity::selector::{Selector, Selectors};
+use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 
 use super::Simulation;
 use crate::invariant::InvariantViolation;
 use crate::sim::agent::UID_BASE;
+use crate::sim::attestor::first_entry_selectors;
 
 const AS_REGISTERED: &str = "workloads hold what is registered for them";
 /// How long the last news may take: an agent notices a lost connection within 27 s.
@@ -38,8 +39,8 @@ impl Simulation<'_> {
             let uid = UID_BASE + user;
             let agent = &inner.agent_ids[&machine];
             let id = SpiffeId::parse(agent).map_err(|error| error.to_string())?;
-            let selector = Selector::new("unix", format!("uid:{uid}"));
-            let user_has = Selectors::from([selector.map_err(|error| error.to_string())?]);
+            let mut user_has = first_entry_selectors(uid);
+            user_has.extend(Selector::new("unix", format!("uid:{uid}")));
             let (is_banned, is_deaf, registered) = server.read(|state| {
                 let node = state.agent_record(&id).filter(|node| node.banned);
                 let is_banned = node.is_some();
