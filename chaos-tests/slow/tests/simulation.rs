@@ -68,3 +68,15 @@ fn a_run_with_failing_key_services_holds_every_property() {
     let mut faults = report["coverage"].as_object().unwrap().keys();
     assert!(faults.any(|kind| kind.contains("key")), "{report}");
 }
+
+#[test]
+fn stolen_keys_are_revoked_in_time_with_a_node_offline() {
+    for seed in ["2", "4"] {
+        simulate(&["--compromise", "--seed", seed]);
+    }
+}
+
+#[test]
+fn stolen_keys_are_revoked_in_time_with_a_node_and_a_server_offline() {
+    simulate(&["--compromise", "--seed", "1"]);
+}

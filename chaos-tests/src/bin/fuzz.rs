@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 use chaos_tests::panics::EXIT_UNDECIDED;
 use chaos_tests::sim::plan::{FAULT_KINDS, SimulationPlan};
 use chaos_tests::sim::power_cuts::{self, PowerCut};
+use chaos_tests::sim::run::compromise::{compromise_plan, run_compromise};
 use chaos_tests::sim::run::run;
 use chaos_tests::sim::situations::SITUATIONS;
 use clap::Parser;
@@ -61,6 +62,9 @@ struct Arguments {
     /// With --seed: without faults.
     #[arg(long, requires = "seed")]
     calm: bool,
+    /// With --seed: remove a compromised server while a node is offline.
+    #[arg(long, requires = "seed", conflicts_with = "calm")]
+    compromise: bool,
     /// Of one run: print one line of JSON.
     #[arg(long, requires = "one", hide = true)]
     json: bool,
@@ -191,10 +195,15 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
     let plan = case.plan();
     let plan = if arguments.calm {
         plan.without_faults()
+    } else if arguments.compromise {
+        compromise_plan(plan.shape.seed)
     } else {
         plan
     };
-    let outcome = run(&plan);
+    let outcome = match arguments.compromise {
+        true => run_compromise(&plan),
+        false => run(&plan),
+    };
     let report = Report {
         is_undecided: false,
         violation: outcome.violation.as_ref().map(ToString::to_string),

@@ -7,6 +7,7 @@
 //!
 //! The schedule is in `plan`, and the invariants are in `crate::invariant`.
 
+pub mod compromise;
 mod deletion_and_ban;
 mod evicting;
 mod federating;
