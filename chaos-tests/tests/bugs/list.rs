@@ -39,11 +39,13 @@ const ONE_HISTORY: &str = "operators saw one history";
 const DELETED: &str = "deleted entries get nothing";
 const VALID: &str = "SVIDs are valid when they are given";
 const IN_ROLES: &str = "operators stay in their roles";
+const REACHES: &str = "a withdrawal reaches every consumer";
+const RESUMES: &str = "consumers are served once their dependencies return";
 const TAKEN_BACK: &str = "what is taken back is gone within a second";
 
 #[rustfmt::skip]
 /// All of them.
-pub const BUGS: [Bug; 33] = [
+pub const BUGS: [Bug; 39] = [
     // The log, and what is made of it.
     bug("log-not-synced", "Log entries are acknowledged without a sync.",
         &[EQUAL_STATE, NO_PROCESS_ENDS, HEALS, LEADERS_HAVE_ALL], 1),
@@ -117,6 +119,19 @@ pub const BUGS: [Bug; 33] = [
         &["agents never go back"], 123),
     bug("key-in-clear", "The agent's cache is written to disk unencrypted.",
         &["keys stay off disks"], 2),
+    // The guarantees of service. Each of these restores the behaviour of release 0.4.
+    bug("refusal-dropped-by-search", "An agent on a stale server ignores the healthy servers that refuse it as banned.",
+        &[REACHES], 35),
+    bug("envoy-keeps-partner", "SDS reports a deleted federation with an error, so Envoy keeps the bundle.",
+        &[REACHES], 101),
+    bug("unchecked-is-no-match", "The selectors of an attestor that does not respond count as absent.",
+        &["only a withdrawal takes an identity away"], 28),
+    bug("backoff-outlasts-outage", "An agent keeps backing off after its server has regained the quorum.",
+        &[RESUMES], 18),
+    bug("proxy-connection-kept", "A server without a quorum keeps the connections of Istio's proxies.",
+        &["a server that cannot issue releases its proxies"], 10),
+    bug("doctor-trusts-members", "`doctor` assumes that every reachable server issues.",
+        &["doctor reports every outage"], 10),
 ];
 
 /// A missing guard, which a test of the state detects faster than a simulation of the cluster.
