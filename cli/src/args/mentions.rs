@@ -1,11 +1,12 @@
 //! Checks that every command mentioned in error messages, comments, documents and `--help` examples exists. Commands
 //! are parsed, never run.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory as _, Parser as _};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser as _};
 
 use super::Cli;
 use crate::kubectl::PluginCli;
@@ -44,9 +45,15 @@ struct CommandMention {
 impl CommandMention {
     fn parse(&self) -> Result<(), clap::Error> {
         let line = std::iter::once("mintmark").chain(self.words.iter().map(String::as_str));
+        // Building the command tree takes far longer than parsing a line.
+        thread_local! {
+            static COMMAND: RefCell<clap::Command> = RefCell::new(Cli::command());
+        }
         match self.is_of_plugin {
             true => PluginCli::try_parse_from(line).map(drop),
-            false => Cli::try_parse_from(line).map(drop),
+            false => COMMAND
+                .with_borrow_mut(|command| command.try_get_matches_from_mut(line))
+                .and_then(|matches| Cli::from_arg_matches(&matches).map(drop)),
         }
     }
 
