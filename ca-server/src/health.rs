@@ -62,6 +62,9 @@ impl HealthReporter {
                 troubles: self.troubles(),
                 ..Health::default()
             };
+            // The clock is empty until the issuance monitor has run.
+            let last = self.consensus.member_health().own_health();
+            limits.record_contact(!last.stale && !last.clock.is_empty());
             health.troubles.extend(limits.check(&self.metrics));
             let health = with_current_figures(&self.consensus, health);
             self.consensus.member_health().set_own_health(health);

@@ -14,6 +14,8 @@ use crate::config::limits;
 
 /// How long an exceeded limit continues to be reported, and the minimum interval between warnings about the same limit.
 const REPORT_PERIOD: Duration = Duration::from_secs(60);
+/// How long after a loss of contact with the cluster its queued requests may still be shed.
+const BACKLOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Maps each of the API listener's connection rejection reasons to the corresponding setting.
 const CONNECTION_LIMITS: [(&str, &str); 5] = [
@@ -32,7 +34,11 @@ const OVERLOAD: &str = "overload";
 
 /// Remembers when each limit was last hit.
 #[derive(Debug, Default)]
-pub struct LimitMonitor(BTreeMap<(&'static str, &'static str), LimitHistory>);
+pub struct LimitMonitor {
+    limits: BTreeMap<(&'static str, &'static str), LimitHistory>,
+    has_had_contact: bool,
+    out_of_contact_at: Option<Instant>,
+}
 
 #[derive(Debug, Default)]
 struct LimitHistory {
@@ -44,6 +50,14 @@ struct LimitHistory {
 }
 
 impl LimitMonitor {
+    /// Records whether this server can commit. Requests that time out while it cannot are no sign of overload.
+    pub fn record_contact(&mut self, has_contact: bool) {
+        self.has_had_contact |= has_contact;
+        if self.has_had_contact && !has_contact {
+            self.out_of_contact_at = Some(Instant::now());
+        }
+    }
+
     /// Logs new hits, and returns a health problem for each limit that was hit recently.
     pub fn check(&mut self, metrics: &Metrics) -> Vec<Trouble> {
         let connections = CONNECTION_LIMITS.map(|(reason, setting)| {
@@ -67,11 +81,18 @@ impl LimitMonitor {
     fn observe(&mut self, id: &'static str, setting: &'static str, hits: u64) -> Option<Trouble> {
         let now = Instant::now();
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < REPORT_PERIOD);
-        let history = self.0.entry((id, setting)).or_default();
+        let history = self.limits.entry((id, setting)).or_default();
         let has_new_hits = std::mem::replace(&mut history.hits, hits) != hits;
-        if has_new_hits {
+        if id == OVERLOAD
+            && self
+                .out_of_contact_at
+                .is_some_and(|at| now - at < BACKLOG_PERIOD)
+        {
+            history.hit_at = None;
+        } else if has_new_hits {
             history.hit_at = Some(now);
-        } else if !is_recent(history.hit_at) {
+        }
+        if !is_recent(history.hit_at) {
             history.earlier_hits = hits;
             return None;
         }
@@ -108,6 +129,20 @@ mod tests {
     use mintmark_runtime::testing::CapturedLog;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_were_shed_during_an_outage_are_not_an_overload() {
+        let (metrics, mut monitor) = (Metrics::default(), LimitMonitor::default());
+        for (has_contact, reported) in [(true, 1), (false, 0), (true, 0)] {
+            monitor.record_contact(has_contact);
+            metrics.count_limit_hit(RequestLimit::QueueWait);
+            assert_eq!(monitor.check(&metrics).len(), reported);
+        }
+        tokio::time::sleep(BACKLOG_PERIOD).await;
+        assert_eq!(monitor.check(&metrics), []);
+        metrics.count_limit_hit(RequestLimit::QueueWait);
+        assert!(monitor.check(&metrics)[0].what.contains("shed 1 request "));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_limit_is_logged_once_a_minute_and_reported_until_a_minute_has_passed() {
