@@ -46,7 +46,11 @@ fn quorum(status: &Status, path: &Path) -> Finding {
     }
     let commit = CommitOutcome::from_status(status);
     if matches!(commit, CommitOutcome::Failed { .. }) {
-        return failed_commit(&commit, &silent_voters, path);
+        let finding = failed_commit(&commit, &silent_voters, path);
+        return match is_any_issuing {
+            true => finding.fix("other servers still issue, so fix the findings about this server; run `mintmark doctor` on another server to see whether any is stopped"),
+            false => finding,
+        };
     }
     if silent.is_empty() {
         let what = format!(
@@ -191,6 +195,19 @@ mod tests {
         let untested = with(None);
         assert_eq!(untested.severity, Severity::Info);
         assert!(untested.what.contains("not tested"), "{untested:?}");
+    }
+
+    #[test]
+    fn a_server_that_is_cut_off_does_not_call_a_working_cluster_down() {
+        let mut status = cluster(5, 0, &[1, 4, 5]);
+        status.commit_probe = Some(CommitProbe::default());
+        status.members[1].issuing = true;
+        let found = quorum_of(&status);
+        assert_eq!(found.severity, Severity::Critical);
+        assert!(
+            found.fix.starts_with("other servers still issue"),
+            "{found:?}"
+        );
     }
 
     #[test]

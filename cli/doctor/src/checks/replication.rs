@@ -22,8 +22,16 @@ pub fn findings(member: &Member, status: &Status) -> Vec<Finding> {
         }
     };
     let probe = status.commit_probe.as_ref();
-    let is_stalled = probe.is_some_and(|probe| !probe.committed);
+    let is_stalled = !member.issuing && probe.is_some_and(|probe| !probe.committed);
     let mut found = Vec::from_iter(lag(figures, is_stalled));
+    // Only the leader measures the lag, and its last report may be old.
+    if status
+        .members
+        .iter()
+        .any(|one| one.node_id == status.leader && one.silent)
+    {
+        found.clear();
+    }
     // An idle cluster shows little lag even for a member that receives nothing.
     if member.health.as_ref().is_some_and(|health| health.stale) {
         found.retain(|finding| finding.severity != Severity::Ok);
