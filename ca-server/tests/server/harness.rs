@@ -1,6 +1,6 @@
 //! Servers and agents for the tests.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU16, Ordering};
 use std::time::Duration;
@@ -169,12 +169,12 @@ pub async fn stop(server: RunningServer) {
 
 /// A channel to the admin socket.
 pub fn admin(server: &RunningServer) -> Channel {
-    let target = DialTarget::Unix(server.admin_socket().clone());
-    create_channel(
-        server.host().network.clone(),
-        target,
-        ChannelOptions::default(),
-    )
+    admin_at(server.admin_socket())
+}
+
+pub fn admin_at(socket: &Path) -> Channel {
+    let target = DialTarget::Unix(socket.to_owned());
+    create_channel(Host::os().network, target, ChannelOptions::default())
 }
 
 pub async fn bundle(server: &RunningServer) -> Bundle {

@@ -18,7 +18,6 @@ mod fanout_resume;
 mod federation;
 mod fuzz_seeds;
 mod harness;
-mod health;
 mod life;
 mod limits;
 mod push;

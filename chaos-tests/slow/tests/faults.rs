@@ -14,6 +14,7 @@
 mod agent;
 mod clock;
 mod disk;
+mod health;
 mod network;
 mod stopping;
 mod sync;

@@ -8,12 +8,16 @@ use std::time::Duration;
 
 use ca_server::config::{RawConfig, RawJoin};
 use ca_server::{RunningServer, Server};
+use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::tls::tls_client_config;
-use mintmark_istio::settings::{RawIstio, RawIstioCluster};
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::svid::x509::VerificationPolicy;
+use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, tls_client_config};
+use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::issuance::{IssuanceBlocker, blockers_of};
 use mintmark_proto::istio::auth::IstioCertificateRequest;
 use mintmark_proto::istio::auth::istio_certificate_service_client::IstioCertificateServiceClient;
+use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{CreateServerTokenRequest, GetStatusRequest};
 use mintmark_proto::spire::svid::MintJwtsvidRequest;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
@@ -25,9 +29,10 @@ use mintmark_runtime::testing::MemoryHost;
 use tokio::io::copy_bidirectional;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
 
-use crate::harness::{PATIENCE, TRUST_DOMAIN, admin, bundle, cluster, set, trust};
-
+const TRUST_DOMAIN: &str = "example.org";
+const PATIENCE: Duration = Duration::from_secs(60);
 /// Long enough for every server to notice a change.
 const SETTLING_TIME: Duration = Duration::from_secs(13);
 
@@ -46,6 +51,35 @@ fn ip(server: u8) -> IpAddr {
 
 fn address(server: u8, port: u16) -> Address {
     Address::parse(&format!("{}:{port}", ip(server))).unwrap()
+}
+
+fn admin(server: &RunningServer) -> Channel {
+    let target = DialTarget::Unix(server.admin_socket().clone());
+    create_channel(
+        server.host().network.clone(),
+        target,
+        ChannelOptions::default(),
+    )
+}
+
+fn cluster(server: &RunningServer) -> ClusterClient<Channel> {
+    ClusterClient::new(admin(server))
+}
+
+fn trust(server: &RunningServer) -> BundleTrustPolicy {
+    let mut bundles = BundleSet::new();
+    bundles.insert(
+        server
+            .consensus()
+            .read(|state| state.trust_bundle())
+            .unwrap(),
+    );
+    let domain = TrustDomain::parse(TRUST_DOMAIN).unwrap();
+    BundleTrustPolicy {
+        bundles: Arc::new(Arc::new(bundles)),
+        policy: VerificationPolicy::default(),
+        authorizer: Authorizer::exactly(SpiffeId::server_id(&domain)),
+    }
 }
 
 impl Site {
@@ -72,10 +106,7 @@ impl Site {
             trust_domain: TRUST_DOMAIN.to_owned(),
             data_dir: "/mintmark/data".into(),
             name: Some(format!("ca{number}")),
-            istio: Some(RawIstio {
-                dns_names: vec!["ca.example.org".to_owned()],
-                clusters: [("mesh".to_owned(), RawIstioCluster::default())].into(),
-            }),
+            istio: Some(toml::from_str("dns_names = ['ca.example.org']\n[clusters.mesh]").unwrap()),
             ..RawConfig::default()
         };
         raw.listen.api = Some(address(number, 8081).to_string());
@@ -221,8 +252,8 @@ async fn a_proxy_that_retries_on_one_connection_leaves_a_server_without_a_quorum
         _ => address(2, 8081),
     };
     site.relay(9, 8081, balance).await;
-    let (host, roots) = (site.host.host(), bundle(&site.servers[0]).await);
-    let tls = Arc::new(tls_client_config(host.clock, trust(set(roots))).unwrap());
+    let (host, roots) = (site.host.host(), trust(&site.servers[0]));
+    let tls = Arc::new(tls_client_config(host.clock, roots).unwrap());
     let target = DialTarget::Tcp {
         address: address(9, 8081),
         tls: Some(Arc::new(move || Arc::clone(&tls))),
