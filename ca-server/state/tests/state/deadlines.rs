@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_proto::mintmark::raft::v1::{RaiseFormat, Refusal, RemoveServer, ReplaceAuthorities};
-use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState};
+use mintmark_proto::mintmark::raft::v1::{
+    AdmitServer, ChangeSettings, RaiseFormat, Refusal, RemoveServer, ReplaceAuthorities,
+};
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, Settings};
 use mintmark_queries::compromise::{stranded_agents, unfinished_response};
 use mintmark_queries::replacement_progress::replacement_progress;
 use mintmark_queries::rotation::{RotationStep, due_steps};
@@ -159,4 +161,35 @@ fn a_stalled_rotation_from_before_the_upgrade_can_be_given_a_deadline() {
     cluster.state = State::decode(&cluster.state.encode()).unwrap();
     assert_eq!(run(&mut cluster, renews, 5), Some(1));
     assert!(!cluster.state.authority("x0").unwrap().tainted);
+}
+
+#[test]
+fn a_server_that_is_down_does_not_outlast_a_short_lived_authority() {
+    let mut cluster = fleet(FORMAT_GUARDS, 0);
+    let down = AdmitServer {
+        server: Some(server(0, "down")),
+        ..AdmitServer::default()
+    };
+    let prepare = cluster.prepare("x1", AuthorityKind::X509, 2);
+    for body in [Body::AdmitServer(down), prepare, prove_authority("x1", 1)] {
+        cluster.accept(server_actor(1), body);
+    }
+    let settings = Some(Settings {
+        ca_ttl_seconds: 12,
+        x509_svid_ttl_seconds: 2,
+        jwt_svid_ttl_seconds: 2,
+        agent_svid_ttl_seconds: 2,
+        ..settings()
+    });
+    cluster.accept(
+        local_actor(),
+        Body::ChangeSettings(ChangeSettings {
+            settings,
+            expected_revision: 0,
+        }),
+    );
+    assert_eq!(due_steps(&cluster.state, 1, cluster.timestamp()), []);
+    cluster.sleep(2_000);
+    let publish = RotationStep::Publish { id: "x1".into() };
+    assert_eq!(due_steps(&cluster.state, 1, cluster.timestamp()), [publish]);
 }
