@@ -18,7 +18,10 @@ use mintmark_proto::issuance::{IssuanceBlocker, blockers_of};
 use mintmark_proto::istio::auth::IstioCertificateRequest;
 use mintmark_proto::istio::auth::istio_certificate_service_client::IstioCertificateServiceClient;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use mintmark_proto::mintmark::cluster::v1::{CreateServerTokenRequest, GetStatusRequest};
+use mintmark_proto::mintmark::cluster::v1::{
+    CreateServerTokenRequest, GetStatusRequest, TaintAuthorityRequest,
+};
+use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_proto::spire::svid::MintJwtsvidRequest;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_proto::spire::types::Spiffeid;
@@ -239,6 +242,33 @@ async fn every_server_names_a_member_that_cannot_issue_until_its_link_returns() 
         .await;
     site.cut(&[]);
     site.expect(None, &[1, 2, 3, 4]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn servers_without_an_authority_report_it_but_stay_ready_and_keep_their_agents() {
+    let site = Box::pin(Site::start(3)).await;
+    // The next authority waits for this server.
+    site.cut(&[(1, 3), (3, 1)]);
+    let leader = &site.servers[0];
+    let authority_id = leader.consensus().read(|state| {
+        state
+            .active_authority(AuthorityKind::Jwt)
+            .unwrap()
+            .id
+            .clone()
+    });
+    let request = TaintAuthorityRequest { authority_id };
+    cluster(leader).taint_authority(request).await.unwrap();
+    sleep(Duration::from_millis(700)).await;
+    for server in &site.servers[..2] {
+        let status = cluster(server).get_status(GetStatusRequest {}).await;
+        let status = status.unwrap().into_inner();
+        assert!(status.members.iter().all(|one| !one.issuing));
+        let blocker = blockers_of(&status.members[0], &status).pop_first();
+        assert_eq!(blocker, Some(IssuanceBlocker::NoAuthority));
+        assert!(server.unmet_conditions().is_empty());
+        assert!(!server.push_streams().was_stale());
+    }
 }
 
 /// Like ztunnel, the client is a tonic channel that reconnects only when its connection ends.
