@@ -447,13 +447,9 @@ impl AgentSvidManager {
             return Ok(None);
         };
         let joined = own.filter(|_| error.is_signed_by_other_key());
-        match joined.map(|own| {
-            RefusalReason::trust_domain_key_mismatch(
-                &state,
-                own.svid.spiffe_id(),
-                self.can_reattest(),
-            )
-        }) {
+        match joined
+            .map(|own| RefusalReason::trust_domain_key_mismatch(&state, own.svid.spiffe_id()))
+        {
             Some(refused) if !is_usable => Err(AttemptFailure::RefusedByUnverifiedServer(refused)),
             None if !is_usable => Err(AttemptFailure::Retryable(error.to_string())),
             refused => Ok(refused),

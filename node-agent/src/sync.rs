@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use mintmark_identity::{entropy::draw_u64, tls::SvidSource as _, trust_domain::TrustDomain};
 use mintmark_proto::mintmark::agent::v1 as pb;
+use mintmark_proto::statement::StatementError;
 use mintmark_runtime::grpc::status::{describe_with_causes, is_unknown_authority};
 use mintmark_runtime::{
     Host,
@@ -26,7 +27,7 @@ use tonic::{Code, Status, Streaming};
 
 use self::search::ServerSearch;
 use crate::{
-    agent_svid::refusal::CurrentServerRefusal,
+    agent_svid::refusal::{CurrentServerRefusal, RefusalReason},
     cache::{
         AgentCache,
         cache_file::SavedCachePosition,
@@ -212,7 +213,7 @@ impl UpdateStream {
                     suspected |= suspects;
                     let mut svid_version = self.svid_version.clone();
                     tokio::select! {
-                        () = self.pause(delay, asks) => {}
+                        () = self.pause(delay, asks, &status) => {}
                         changed = svid_version.changed() => {
                             if changed.is_err() {
                                 return;
@@ -320,15 +321,39 @@ impl UpdateStream {
 
     /// Waits before the next attempt. If `asks` is set, fetches the bundle first and skips the delay if the bundle is
     /// new, since backoff is only meant for unavailable servers.
-    async fn pause(&self, delay: Duration, asks: bool) {
+    async fn pause(&self, delay: Duration, asks: bool, failure: &Status) {
         let retry_at = Instant::now() + delay;
-        if !asks || !self.learned_trust().await {
-            tokio::time::sleep_until(retry_at).await;
+        if asks {
+            let Err(error) = self.fetch_trust().await else {
+                return;
+            };
+            // An outdated pin alone is no obstacle while the bundle still verifies the servers.
+            if error.is_signed_by_other_key() && is_unknown_authority(failure) {
+                self.report_key_mismatch();
+            }
+        }
+        tokio::time::sleep_until(retry_at).await;
+    }
+
+    /// Reports the remedy now. The renewal of the agent's SVID would find the same problem, but much later.
+    fn report_key_mismatch(&self) {
+        let Some(own) = self.own_svid.svid() else {
+            return;
+        };
+        if self.server_refusal.get().is_none() {
+            let reason =
+                RefusalReason::trust_domain_key_mismatch(&self.cache.current(), own.spiffe_id());
+            tracing::warn!(%reason, "cannot authenticate the servers");
+            self.server_refusal.set(Some(reason));
         }
     }
 
     /// Fetches a bundle signed by the pinned trust-domain key. Returns true if it is new.
     async fn learned_trust(&self) -> bool {
+        self.fetch_trust().await.is_ok()
+    }
+
+    async fn fetch_trust(&self) -> Result<(), StatementError> {
         let told = self
             .pinned_trust_domain_key
             .fetch_newer_bundle(&self.servers, &self.trust, self.seen())
@@ -336,7 +361,7 @@ impl UpdateStream {
         if let Err(error) = &told {
             tracing::debug!(%error, "failed to fetch a statement about the bundle");
         }
-        told.is_ok()
+        told
     }
 
     /// Sends the previous epoch's last statement to restored servers, so that they can recover lost authorities.

@@ -43,20 +43,16 @@ impl RefusalReason {
 
     /// Creates the reason for a mismatch between the pinned trust-domain key and the servers' key.
     /// A node that attests without a token must not be told to get one.
-    pub fn trust_domain_key_mismatch(
-        state: &AgentState,
-        agent: &SpiffeId,
-        can_reattest: bool,
-    ) -> Self {
+    pub fn trust_domain_key_mismatch(state: &AgentState, agent: &SpiffeId) -> Self {
         let reason = "the trust-domain key was replaced while this agent was offline, or another party is impersonating \
              the servers. Set trust_domain_key in the agent's configuration to the join pin from a server's cluster status, \
              and restart the agent";
-        match can_reattest {
-            true => Self {
+        match agent.path().starts_with("/spire/agent/join_token/") {
+            false => Self {
                 reason: reason.to_owned(),
                 remedy: String::new(),
             },
-            false => Self::with_join_token_remedy(reason.to_owned(), state, agent),
+            true => Self::with_join_token_remedy(reason.to_owned(), state, agent),
         }
     }
 }
