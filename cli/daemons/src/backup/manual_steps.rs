@@ -121,8 +121,12 @@ mod tests {
     fn the_advice_fits_the_action_and_what_the_restore_did() {
         use Remedy::{Narrowed, Unspecified, Withdrawn};
         let cases = [
-            ("server.compromise", Unspecified, "compromise.md"),
-            ("trust-domain-key.prepare", Unspecified, "compromise.md"),
+            ("server.compromise", Unspecified, "runbooks/compromise"),
+            (
+                "trust-domain-key.prepare",
+                Unspecified,
+                "runbooks/compromise",
+            ),
             ("approvals.change", Narrowed, "check `mintmark governance"),
             ("approvals.change", Withdrawn, "the strictest rule"),
             ("policy.change", Unspecified, "`mintmark policy show`"),
