@@ -58,23 +58,23 @@ pub fn serve_push_stream(
         messages,
     ));
     Box::pin(try_stream! {
-            let (mut session, mut outgoing) = opening.await?;
-            loop {
-                if !outgoing.is_empty() {
-     session.schedule_heartbeat();
-    }
-                for body in outgoing {
-                    yield message(body);
-                }
-                // The response body only polls the stream again after it has forwarded the last slice.
-                session.large_update = None;
-                outgoing = match session.wait().await? {
-                    Wake::Change => Box::pin(session.next_messages()).await?,
-                    Wake::Heartbeat => vec![heartbeat()],
-                    Wake::End => break,
-                };
+        let (mut session, mut outgoing) = opening.await?;
+        loop {
+            if !outgoing.is_empty() {
+                session.schedule_heartbeat();
             }
-        })
+            for body in outgoing {
+                yield message(body);
+            }
+            // The response body only polls the stream again after it has forwarded the last slice.
+            session.large_update = None;
+            outgoing = match session.wait().await? {
+                Wake::Change => Box::pin(session.next_messages()).await?,
+                Wake::Heartbeat => vec![heartbeat()],
+                Wake::End => break,
+            };
+        }
+    })
 }
 
 type Outgoing = Vec<Body>;
