@@ -171,7 +171,9 @@ impl SdsStream {
     fn take(&mut self, request: DiscoveryRequest) -> Result<(), Status> {
         check_type(&request.type_url)?;
         let last = self.sent.as_ref().map(|sent| sent.nonce.as_str());
-        if !request.response_nonce.is_empty() && last != Some(request.response_nonce.as_str()) {
+        // Older Envoys start a new stream with the last nonce of the previous one.
+        let nonce = request.response_nonce.as_str();
+        if !nonce.is_empty() && last.is_some_and(|last| last != nonce) {
             // The nonce refers to an outdated response. Ignore the request, since Envoy will send another.
             return Ok(());
         }

@@ -534,3 +534,19 @@ async fn what_one_connection_makes_the_agent_hold_is_bounded() {
     let mut other = Envoy::open(&bed, talkative(1_000_000)).await;
     assert_eq!(names(&other.next().await.unwrap()), ["default"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_starts_with_an_earlier_streams_nonce_is_served() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/a"));
+    let _agent = bed.start().await;
+    let mut envoy = Envoy::open(&bed, request(&["default"])).await;
+    let first = envoy.next().await.unwrap();
+    let resumed = DiscoveryRequest {
+        version_info: first.version_info,
+        response_nonce: first.nonce,
+        ..request(&["default"])
+    };
+    let second = Envoy::open(&bed, resumed).await.next().await.unwrap();
+    assert_eq!(second.resources, first.resources);
+}
