@@ -171,6 +171,15 @@ fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
     grpc_status::status_with_code(Code::Unavailable, code::NO_SERVER, &text)
 }
 
+/// Returns the delay before the next poll, which is urgent while a first value or a possible withdrawal awaits the
+/// servers' response. A failure alone does not shorten it, since that would multiply the load on struggling servers.
+pub(crate) const fn poll_interval(is_urgent: bool) -> Duration {
+    match is_urgent {
+        true => OUTAGE_RETRY_MAX,
+        false => SECRET_POLL_INTERVAL,
+    }
+}
+
 /// Returns true if a previously delivered secret remains valid after this error.
 #[must_use]
 pub fn may_keep_secret_after(status: &Status) -> bool {
@@ -216,17 +225,20 @@ impl WorkloadSecrets for WorkloadSecretsService {
         Ok(Response::new(Box::pin(async_stream::try_stream! {
             let _slot = slot;
             let (mut next, mut held) = (first, None);
-            let mut interval = SECRET_POLL_INTERVAL;
+            let (mut confirmed_entries, mut is_urgent) = (entries.clone(), false);
             loop {
                 if let Some(secret) = next {
                     held = Some(secret.version);
                     yield WatchSecretResponse { value: secret.value.expose().to_vec() };
                 }
                 let lost = fetcher.wait_for_lost_entry(&mut caller, &entries);
-                tokio::time::timeout(interval, lost).await.unwrap_or(Ok(()))?;
+                tokio::time::timeout(poll_interval(is_urgent), lost).await.unwrap_or(Ok(()))?;
                 entries = fetcher.current_entry_ids(&caller).unwrap_or_default();
                 let fetched = fetcher.fetch(&mut caller, &name, held).await;
-                interval = if fetched.is_ok() { SECRET_POLL_INTERVAL } else { OUTAGE_RETRY_MAX };
+                if fetched.is_ok() {
+                    confirmed_entries.clone_from(&entries);
+                }
+                is_urgent = confirmed_entries != entries;
                 next = match fetched {
                     Err(status) if may_keep_secret_after(&status) => None,
                     fetched => fetched?,

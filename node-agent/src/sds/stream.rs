@@ -34,10 +34,7 @@ use crate::{
         subscriptions::StateSubscription,
     },
     local_api::{AttestedCaller, FIRST_MESSAGE_TIMEOUT, LocalApiState, MessageStream, StreamSlot},
-    server_client::OUTAGE_RETRY_MAX,
-    workload_secrets::{
-        SECRET_POLL_INTERVAL, SecretFetcher, VersionedSecret, may_keep_secret_after,
-    },
+    workload_secrets::{SecretFetcher, VersionedSecret, may_keep_secret_after, poll_interval},
 };
 
 /// Limits the placeholders that a caller without an identity can make the agent generate. Envoy requests one name.
@@ -51,6 +48,8 @@ pub struct SdsStream {
     held: BTreeMap<String, Option<VersionedSecret>>,
     /// The caller's entries at the last poll.
     polled_entries: Vec<EntryId>,
+    /// The caller's entries at the last poll that the servers answered completely.
+    confirmed_entries: Vec<EntryId>,
     /// The names that Envoy has received, on this stream or an earlier one.
     delivered: BTreeSet<String>,
     /// Kept so that each is sent only once.
@@ -93,6 +92,7 @@ impl SdsStream {
             fetcher,
             held: BTreeMap::new(),
             polled_entries: Vec::new(),
+            confirmed_entries: Vec::new(),
             delivered: BTreeSet::new(),
             placeholders: BTreeMap::new(),
             default_id: None,
@@ -271,19 +271,24 @@ impl SdsStream {
                 return;
             }
             self.polled_entries = entries;
-            let mut interval = SECRET_POLL_INTERVAL;
+            let mut is_answered = true;
             for &name in &names {
                 let held = self.held.get(name).and_then(Option::as_ref);
                 let version = held.map(|secret| secret.version);
                 match self.fetcher.fetch(&mut self.caller, name, version).await {
                     Ok(None) => {}
-                    Err(status) if may_keep_secret_after(&status) => interval = OUTAGE_RETRY_MAX,
+                    Err(status) if may_keep_secret_after(&status) => is_answered = false,
                     fetched => {
                         self.held.insert(name.to_owned(), fetched.ok().flatten());
                     }
                 }
             }
-            self.next_check = Some(tokio::time::Instant::now() + interval);
+            if is_answered {
+                self.confirmed_entries.clone_from(&self.polled_entries);
+            }
+            let is_urgent =
+                self.held.len() < names.len() || self.confirmed_entries != self.polled_entries;
+            self.next_check = Some(tokio::time::Instant::now() + poll_interval(is_urgent));
         }
     }
 

@@ -16,6 +16,8 @@ pub struct FakeSecrets(Arc<Mutex<StoredSecrets>>);
 struct StoredSecrets {
     values: BTreeMap<(String, String), (u64, String)>,
     released: usize,
+    /// The number of requests that were shed. `None` unless the server is overloaded.
+    shed: Option<usize>,
 }
 
 impl FakeSecrets {
@@ -33,6 +35,12 @@ impl FakeSecrets {
         values.retain(|(_, known), _| known != name);
     }
 
+    /// Starts or ends an overload, and returns the number of requests shed since the last call.
+    pub fn set_overloaded(&self, is_overloaded: bool) -> usize {
+        let mut inner = self.0.lock().unwrap();
+        std::mem::replace(&mut inner.shed, is_overloaded.then_some(0)).unwrap_or(0)
+    }
+
     /// How often a value went out.
     pub fn released(&self) -> usize {
         self.0.lock().unwrap().released
@@ -48,6 +56,10 @@ macro_rules! for_operators {
             ) -> Result<Response<pb::FetchSecretResponse>, Status> {
                 let asked = request.into_inner();
                 let mut inner = self.0.lock().unwrap();
+                if let Some(shed) = &mut inner.shed {
+                    *shed += 1;
+                    return Err(Status::resource_exhausted("overloaded"));
+                }
                 let mut ids = asked.entry_ids.into_iter();
                 let found = ids.find_map(|id| inner.values.get(&(id, asked.name.clone())).cloned());
                 let (number, value) = found.ok_or_else(|| Status::permission_denied("no"))?;

@@ -121,3 +121,28 @@ async fn heartbeats_keep_an_agent_in_place_and_one_wrong_server_cannot_ban_it() 
     wait_state(&agent, |state| state.svids.len() == 1).await;
     assert!(wrong.denials.load(Ordering::SeqCst) > 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_poll_is_repeated_early_only_if_the_secret_may_be_withdrawn() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/a"));
+    bed.world.put_entry(entry("b", "/b"));
+    bed.world.secrets.put("a", "db", "hunter2");
+    let _agent = bed.start().await;
+    let mut secret = watch(&bed, "db").await.unwrap();
+    next(&mut secret).await.unwrap();
+    let mut envoy = Envoy::open(&bed, request(&["secret:db"])).await;
+    let before = envoy.next().await.unwrap();
+    bed.world.secrets.set_overloaded(true);
+    sleep(Duration::from_secs(25)).await;
+    assert_eq!(bed.world.secrets.set_overloaded(true), 2, "one poll each");
+
+    bed.world.remove_entry("a");
+    sleep(Duration::from_secs(4)).await;
+    bed.world.secrets.set_overloaded(false);
+    let recovered_at = Instant::now();
+    assert_ne!(envoy.next().await.unwrap().resources, before.resources);
+    let end = next(&mut secret).await.unwrap_err();
+    assert_eq!(end.code(), Code::PermissionDenied);
+    assert!(recovered_at.elapsed() < RECOVERY_MAX);
+}
