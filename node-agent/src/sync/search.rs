@@ -4,7 +4,7 @@
 //! refuses the stream of an agent that has missed its ban or the revocation of its authority, so refusals are
 //! evaluated too.
 
-use std::{pin::Pin, task::Poll, time::Duration};
+use std::{collections::BTreeMap, pin::Pin, task::Poll, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use mintmark_identity::entropy::draw_u64;
@@ -19,7 +19,7 @@ use tonic::Status;
 use super::{OpenStream, UpdateStream};
 use crate::{
     cache::state::AgentDenial,
-    grpc_status::{agent_denial, is_svid_rejected},
+    grpc_status::{agent_denial, is_svid_rejected, overload_delay},
     server_client::{Connection, OUTAGE_RETRY_MAX},
 };
 
@@ -46,6 +46,8 @@ enum ProbeOutcome {
     Denied(AgentDenial),
     /// The agent and the server may not trust the same authorities.
     Unverified,
+    /// The server asked the agent not to retry before this time.
+    Overloaded(Address, Instant),
     Unusable,
 }
 
@@ -142,6 +144,7 @@ impl UpdateStream {
         let mut backoff = Backoff::new(START_DELAY, OUTAGE_RETRY_MAX);
         let started_at = Instant::now();
         let (mut round_at, mut unverified_rounds) = (started_at, 0_u32);
+        let mut deferred = BTreeMap::<Address, Instant>::new();
         loop {
             let draw = draw_u64(self.host.entropy.as_ref());
             sleep_until(round_at + backoff.next_delay(draw)).await;
@@ -156,7 +159,8 @@ impl UpdateStream {
             if may_be_broken || may_be_balanced {
                 servers.push(from.clone());
             }
-            match self.probe_all(servers, &from).await {
+            servers.retain(|address| deferred.get(address).is_none_or(|until| *until <= round_at));
+            match self.probe_all(servers, &from, &mut deferred).await {
                 ProbeOutcome::Healthy(session) => return Ok(session),
                 ProbeOutcome::Denied(denial) => return Err(denial),
                 ProbeOutcome::Unverified => {
@@ -169,13 +173,19 @@ impl UpdateStream {
                         }
                     }
                 }
-                ProbeOutcome::Unusable => {}
+                ProbeOutcome::Overloaded(..) | ProbeOutcome::Unusable => {}
             }
         }
     }
 
-    /// Returns the first healthy server. A refusal counts only if no server contradicts it.
-    async fn probe_all(&self, servers: Vec<Address>, from: &Address) -> ProbeOutcome {
+    /// Returns the first healthy server. A refusal counts only if no server contradicts it. Adds overloaded servers to
+    /// `deferred`.
+    async fn probe_all(
+        &self,
+        servers: Vec<Address>,
+        from: &Address,
+        deferred: &mut BTreeMap<Address, Instant>,
+    ) -> ProbeOutcome {
         let mut probes = FuturesUnordered::new();
         let (mut delay, mut all_started_at) = (Duration::ZERO, Instant::now());
         for address in servers {
@@ -205,6 +215,9 @@ impl UpdateStream {
                     let asked_at = all_started_at.max(Instant::now());
                     deadline = deadline.or(Some(asked_at + CONTRADICTION_TIMEOUT));
                 }
+                Some(ProbeOutcome::Overloaded(address, until)) => {
+                    deferred.insert(address, until);
+                }
                 Some(ProbeOutcome::Unverified) if deadline.is_none() => {
                     outcome = ProbeOutcome::Unverified;
                 }
@@ -230,6 +243,8 @@ impl UpdateStream {
             && !pinned.is_behind(channel, self.seen()).await
         {
             ProbeOutcome::Denied(denial)
+        } else if let Some(delay) = overload_delay(&status) {
+            ProbeOutcome::Overloaded(address, Instant::now() + delay)
         } else if is_unknown_authority(&status) || is_svid_rejected(&status) {
             ProbeOutcome::Unverified
         } else {

@@ -571,15 +571,10 @@ async fn a_stale_server_is_left_for_a_fresh_one_and_kept_until_there_is_one() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_stream_that_was_shed_is_retried_after_the_hint_and_not_at_another_server() {
+fn overloaded(hint: Duration) -> tonic::Status {
     use mintmark_proto::{any::to_any, google::rpc};
     use prost::Message as _;
 
-    let mut bed = Bed::new().await;
-    let second = FakeServer::start(&bed.world).await;
-    bed.config.server_addresses.push(second.address.clone());
-    let hint = Duration::from_secs(2);
     let reason = rpc::ErrorInfo {
         reason: "MM-1311".to_owned(),
         domain: "mintmark".to_owned(),
@@ -591,7 +586,32 @@ async fn a_stream_that_was_shed_is_retried_after_the_hint_and_not_at_another_ser
         ..Default::default()
     };
     let details = details.encode_to_vec().into();
-    let shed = tonic::Status::with_details(Code::ResourceExhausted, "overloaded", details);
+    tonic::Status::with_details(Code::ResourceExhausted, "overloaded", details)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_respects_the_hint_of_an_overloaded_server() {
+    let mut bed = Bed::new().await;
+    let agent = bed.start().await;
+    let other = bed.world.by_another_server();
+    let second = FakeServer::start(&other).await;
+    bed.config.server_addresses.push(second.address.clone());
+    agent.reload(&bed.config, &bed.config);
+    let hint = Duration::from_secs(6);
+    other.with(|inner| inner.stream_refusals.push(overloaded(hint)));
+    bed.world.set_stale(true);
+    tokio::time::sleep(hint).await;
+    assert_eq!(other.streams.load(Ordering::SeqCst), 0);
+    wait_world(&other, |_| other.streams.load(Ordering::SeqCst) == 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_was_shed_is_retried_after_the_hint_and_not_at_another_server() {
+    let mut bed = Bed::new().await;
+    let second = FakeServer::start(&bed.world).await;
+    bed.config.server_addresses.push(second.address.clone());
+    let hint = Duration::from_secs(2);
+    let shed = overloaded(hint);
     bed.world.with(|inner| inner.stream_refusals.push(shed));
     let started = tokio::time::Instant::now();
     let _agent = bed.start().await;
