@@ -109,7 +109,10 @@ impl AccountNames {
         match name {
             Ok(Some(name)) => {
                 found.add(SELECTOR_KIND, key, name);
-                seen.insert((database, id), name.clone());
+                if seen.insert((database, id), name.clone()).as_ref() != Some(name) {
+                    // If another ID has lost this name, that is no outage, and its processes must not keep it.
+                    seen.retain(|other, known| other.0 != database || other.1 == id || known.as_str() != name.as_str());
+                }
             }
             // The C library may report an unknown ID as `ENOENT`, getpwuid_r(3).
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

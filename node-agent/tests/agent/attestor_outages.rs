@@ -136,3 +136,16 @@ async fn a_waiting_sds_stream_is_served_when_the_dependency_returns() {
     *node.database.lock().await = Database::Healthy;
     assert_eq!(envoy.next().await.unwrap().resources.len(), 1);
 }
+
+#[tokio::test]
+async fn a_deleted_accounts_process_loses_a_name_that_another_account_has_taken() {
+    let (node, attestors) = node();
+    let peer = UnixPeer::from_pid(std::process::id()).unwrap();
+    let first = attestors.attest_peer(&peer).await.unwrap();
+    let name = selector("unix:user:web".to_owned());
+    let successor = attestors.describe_user(my_uid() + 1).await;
+    assert!(successor.selectors.contains(&name));
+    *node.database.lock().await = Database::Empty;
+    let again = attestors.attest_peer_until(&peer, Some(&first), &|_| false);
+    assert!(!again.await.unwrap().selectors.contains(&name));
+}
