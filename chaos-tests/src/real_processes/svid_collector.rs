@@ -122,7 +122,8 @@ impl SvidCollector {
                 let mut client = Client::connect(&endpoint).await?;
                 client.fetch_x509().await
             };
-            let asked = tokio::time::timeout(Duration::from_secs(5), asking).await;
+            // The agent waits 10 s for a missing SVID before it reports the cause.
+            let asked = tokio::time::timeout(Duration::from_secs(15), asking).await;
             let update = asked
                 .map_err(|_| "no answer".to_owned())?
                 .map_err(|error| error.to_string())?;

@@ -27,18 +27,27 @@ fn the_agent_serves(cluster: &mut DaemonCluster) {
     cluster.ledger.add_svids(served);
 }
 
+/// If the server died between creating an entry and issuing its SVID, a new caller gets an error instead of a partial set.
+fn the_agent_serves_or_names_the_missing_svid(cluster: &mut DaemonCluster) {
+    match cluster.fetch_svids() {
+        Ok(served) => cluster.ledger.add_svids(served),
+        Err(error) => assert!(error.contains("MM-2009"), "{error}"),
+    }
+}
+
 #[test]
 fn what_a_server_has_answered_holds_although_it_is_killed_at_once() {
     let mut cluster = cluster();
     for _ in 0..ROUNDS {
         let entry = cluster.create_own_entry(None).expect("the server runs");
         cluster.kill(SERVER);
-        the_agent_serves(&mut cluster);
+        the_agent_serves_or_names_the_missing_svid(&mut cluster);
         cluster.start(SERVER);
         cluster.check_guarantees(&[SERVER]);
         cluster.wait_until_entry_served(&entry);
         cluster.delete_entry(&entry);
         cluster.kill(SERVER);
+        the_agent_serves(&mut cluster);
         cluster.start(SERVER);
         cluster.check_guarantees(&[SERVER]);
     }
@@ -65,7 +74,7 @@ fn a_server_that_is_killed_while_it_writes_breaks_no_promise() {
         cluster.kill_at(SERVER, &written, |cluster| {
             cluster.create_own_entry(None);
         });
-        the_agent_serves(&mut cluster);
+        the_agent_serves_or_names_the_missing_svid(&mut cluster);
         cluster.start(SERVER);
         cluster.check_guarantees(&[SERVER]);
     }
