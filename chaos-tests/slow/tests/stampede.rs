@@ -49,6 +49,8 @@ fn agents_that_come_back_together_ask_for_what_they_lack_and_no_more() {
         .issued
         .iter()
         .filter(|issued| issued.kind == "x509")
+        // The simulator mints these itself, to find out which servers issue.
+        .filter(|issued| !issued.spiffe_id.ends_with("/probe"))
         .collect();
     let gap = x509
         .windows(2)
