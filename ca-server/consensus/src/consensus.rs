@@ -221,7 +221,7 @@ impl<S: ReplicatedState> Consensus<S> {
 
     pub(super) async fn try_read_index(&self) -> Option<u64> {
         let inner = &self.0;
-        let (leader, _term) = inner.status.wait_for_leader().await;
+        let (leader, term) = inner.status.wait_for_leader().await;
         // The leader's state may lack acknowledged writes.
         if self.log_conflict().is_some() {
             return None;
@@ -233,7 +233,14 @@ impl<S: ReplicatedState> Consensus<S> {
             }
             return inner.reads.confirm().await.ok();
         }
-        request_read_index(&inner.peers, leader, inner.config.read_timeout).await
+        request_read_index(
+            &inner.peers,
+            &inner.status,
+            leader,
+            term,
+            inner.config.read_timeout,
+        )
+        .await
     }
 
     /// An upper bound on how far this server's state is behind the cluster's. `None` if no quorum is known to have
@@ -670,11 +677,13 @@ fn refresh_health<'a>(
     Box::pin(async move { answers.await.into_iter().flatten().collect() })
 }
 
-fn request_read_index(
-    peers: &PeerClients,
+fn request_read_index<'a>(
+    peers: &'a PeerClients,
+    status: &'a StatusWatch,
     leader: RemoteMember,
+    term: u64,
     timeout: Duration,
-) -> BoxFuture<'_, Option<u64>> {
+) -> BoxFuture<'a, Option<u64>> {
     Box::pin(async move {
         let asked = peers.call(
             &leader,
@@ -682,7 +691,12 @@ fn request_read_index(
             || pb::ReadIndexRequest {},
             |mut client, request| async move { client.read_index(request).await },
         );
-        match asked.await {
+        let answer = tokio::select! {
+            biased;
+            answer = asked => answer,
+            () = status.wait_for_successor(leader.node, term) => return None,
+        };
+        match answer {
             Ok(answer) => Some(answer.index),
             Err(error) => {
                 tracing::debug!(%error, "the leader did not confirm a read index");

@@ -113,11 +113,14 @@ impl MembershipChanges {
     pub fn change(&self, change: MembershipChange) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             let leader = tokio::time::timeout(CHANGE_TIMEOUT, self.status.wait_for_leader()).await;
-            let (leader, _term) = leader.map_err(|_| MembershipError::NoLeader)?;
+            let (leader, term) = leader.map_err(|_| MembershipError::NoLeader)?;
             if leader.node == self.own_node_id {
-                self.change_as_leader(change).await
-            } else {
-                self.forward(&leader, &change).await
+                return self.change_as_leader(change).await;
+            }
+            tokio::select! {
+                biased;
+                outcome = self.forward(&leader, &change) => outcome,
+                () = self.status.wait_for_successor(leader.node, term) => Err(MembershipError::OutcomeUnknown),
             }
         })
     }

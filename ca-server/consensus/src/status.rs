@@ -242,6 +242,19 @@ impl StatusWatch {
         }
     }
 
+    /// Waits until the leadership of `leader` in `term` has a known successor. A request to a silent leader would
+    /// otherwise last until its timeout. Suspicion is not enough, because a slow leader may still respond.
+    pub async fn wait_for_successor(&self, leader: NodeId, term: u64) {
+        let mut status = self.status.clone();
+        let replaced = status.wait_for(|now| {
+            now.leader
+                .is_some_and(|next| (next, now.term) != (leader, term))
+        });
+        if replaced.await.is_err() {
+            std::future::pending().await
+        }
+    }
+
     /// Waits until the leader or the term changes.
     pub async fn wait_for_leader_change(&self) {
         let mut status = self.status.clone();

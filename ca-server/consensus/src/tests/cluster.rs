@@ -159,6 +159,27 @@ async fn a_lost_leader_is_replaced_within_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn requests_wait_for_a_silent_leader_only_until_it_is_replaced() {
+    let cluster = Cluster::of(3).await;
+    cluster.propose(2, "a").await.unwrap();
+    cluster.all_have(&["a"]).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(cluster.settled().await, 1);
+    cluster.cuts.2.lock().unwrap().insert(1);
+    let (began, follower) = (Instant::now(), &cluster.nodes[&2].consensus);
+    let (proposed, read, removed) = tokio::join!(
+        cluster.propose(2, "b"),
+        follower.read_index(),
+        follower.remove_member(1)
+    );
+    proposed.unwrap();
+    read.unwrap();
+    assert_eq!(removed, Err(MembershipError::OutcomeUnknown));
+    let waited = began.elapsed();
+    assert!(waited < Duration::from_millis(1_500), "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_restart_in_any_order_loses_nothing() {
     let mut cluster = Cluster::of(3).await;
     let mut names = Vec::new();

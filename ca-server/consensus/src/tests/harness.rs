@@ -63,11 +63,16 @@ pub struct Cuts(
     Arc<Mutex<BTreeSet<NodeId>>>,
     /// Members whose large writes never arrive.
     pub Arc<Mutex<BTreeSet<NodeId>>>,
-    /// Members that never respond to a connection attempt.
+    /// Members whose packets are all dropped silently.
     pub Arc<Mutex<BTreeSet<NodeId>>>,
 );
 
 impl Cuts {
+    fn is_silent(&self, ends: (NodeId, NodeId)) -> bool {
+        let silent = self.2.lock().unwrap();
+        silent.contains(&ends.0) || silent.contains(&ends.1)
+    }
+
     fn is_cut(&self, ends: (NodeId, NodeId)) -> bool {
         let cut = self.0.lock().unwrap();
         cut.contains(&ends.0) || cut.contains(&ends.1)
@@ -116,6 +121,9 @@ impl AsyncWrite for CutStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check()?;
+        if self.cuts.is_silent(self.ends) {
+            return Poll::Ready(Ok(bytes.len()));
+        }
         if bytes.len() > 4_000 && self.cuts.1.lock().unwrap().contains(&self.ends.0) {
             return Poll::Pending;
         }
@@ -139,7 +147,7 @@ impl Network for CutNetwork {
         if self.cuts.is_cut(ends) {
             return Err(io::ErrorKind::HostUnreachable.into());
         }
-        if self.cuts.2.lock().unwrap().contains(&ends.1) {
+        if self.cuts.is_silent(ends) {
             return std::future::pending().await;
         }
         let mut inner = self.inner.connect(address).await?;
