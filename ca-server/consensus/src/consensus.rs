@@ -352,11 +352,15 @@ impl<S: ReplicatedState> Consensus<S> {
             .common_format_version(all.filter(|node| *node != own))
     }
 
-    /// Probes every member now, and returns true if all support `format`. A recent report is not enough to raise the
-    /// format, because its sender may since have been stopped for a rollback.
-    pub async fn all_members_confirm_format(&self, format: u32) -> bool {
-        let members = self.0.status.get().members.into_keys().collect();
-        self.0.membership.all_support_format(members, format).await
+    /// Like [`Self::common_format_version`], but asks every server now. The sender of a recent report may since have
+    /// been upgraded, or stopped for a rollback.
+    pub fn probe_common_format_version(
+        &self,
+        mut servers: BTreeSet<NodeId>,
+    ) -> BoxFuture<'_, Option<u32>> {
+        servers.extend(self.0.status.get().members.into_keys());
+        servers.remove(&self.node_id());
+        probe_formats(&self.0.membership, &self.0.formats, servers)
     }
 
     /// Returns the newest format that a server supports, if the server has reported its version recently.
@@ -675,6 +679,23 @@ fn refresh_health<'a>(
     });
     let answers = join_all(asked);
     Box::pin(async move { answers.await.into_iter().flatten().collect() })
+}
+
+fn probe_formats<'a>(
+    membership: &'a MembershipChanges,
+    formats: &'a MemberFormatVersions,
+    members: BTreeSet<NodeId>,
+) -> BoxFuture<'a, Option<u32>> {
+    let asked = members.into_iter().map(|node| async move {
+        let answer = membership.ask(node).await?;
+        formats.record_format_version(node, answer.format);
+        Some(node)
+    });
+    let answers = join_all(asked);
+    Box::pin(async move {
+        let answered: Option<Vec<NodeId>> = answers.await.into_iter().collect();
+        formats.common_format_version(answered?.into_iter())
+    })
 }
 
 fn request_read_index<'a>(

@@ -220,21 +220,6 @@ impl MembershipChanges {
         })
     }
 
-    /// Returns true if all other `members` respond now, and support `format`.
-    pub fn all_support_format(
-        &self,
-        mut members: BTreeSet<NodeId>,
-        format: u32,
-    ) -> BoxFuture<'_, bool> {
-        members.remove(&self.own_node_id);
-        Box::pin(async move {
-            let answers = join_all(members.into_iter().map(|node| self.ask(node))).await;
-            answers
-                .into_iter()
-                .all(|answer| answer.is_some_and(|answer| answer.format >= format))
-        })
-    }
-
     /// Queries a member's status.
     pub(super) async fn ask(&self, node: NodeId) -> Option<pb::CompareResponse> {
         let member = self.status.get().remote_member(node)?;

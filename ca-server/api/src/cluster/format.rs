@@ -4,7 +4,7 @@
 //! This happens automatically one day after the last server upgrade, which leaves time
 //! to roll back, or earlier at an operator's request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mintmark_access::proposer::Proposer;
@@ -42,7 +42,7 @@ pub fn start_format_upgrade_job(consensus: Consensus, tasks: &Tasks) {
                 continue;
             }
             if upgraded.get_or_insert_with(Instant::now).elapsed() < ROLLBACK_WINDOW
-                || !consensus.all_members_confirm_format(format).await
+                || probe_common_format_version(&consensus).await != Some(format)
             {
                 continue;
             }
@@ -63,15 +63,22 @@ pub fn start_format_upgrade_job(consensus: Consensus, tasks: &Tasks) {
 /// Returns `None` if any server has not reported its version.
 #[must_use]
 pub(crate) fn common_format_version(consensus: &Consensus) -> Option<u32> {
-    let servers = |state: &State| state.servers().map(|server| server.node_id).collect();
-    consensus.common_format_version(consensus.read(servers))
+    consensus.common_format_version(consensus.read(server_ids))
+}
+
+async fn probe_common_format_version(consensus: &Consensus) -> Option<u32> {
+    let servers = consensus.read(server_ids);
+    consensus.probe_common_format_version(servers).await
+}
+
+fn server_ids(state: &State) -> BTreeSet<u64> {
+    state.servers().map(|server| server.node_id).collect()
 }
 
 /// Returns the newest format supported by each server, omitting servers that have not reported recently.
 #[must_use]
 pub(crate) fn format_of_each_server(consensus: &Consensus) -> BTreeMap<u64, u32> {
-    let servers = |state: &State| -> Vec<u64> { state.servers().map(|one| one.node_id).collect() };
-    let servers = consensus.read(servers).into_iter();
+    let servers = consensus.read(server_ids).into_iter();
     let said = servers.filter_map(|server| Some((server, consensus.format_version_of(server)?)));
     said.collect()
 }
@@ -85,25 +92,23 @@ pub(crate) async fn upgrade_format_now(
     proposer: Proposer,
 ) -> Result<u32, ApiError> {
     let now = guard.consensus.read(State::format_version);
+    if now >= FORMAT_NEWEST {
+        return Ok(now);
+    }
     let refused = |detail: String| ApiError::Refused {
         kind: Refusal::Conflict,
         detail,
     };
-    let unreachable =
-        || refused("not all servers are reachable; see `mintmark cluster status`".to_owned());
-    let format = common_format_version(&guard.consensus).ok_or_else(unreachable)?;
-    if format > now {
-        if !guard.consensus.all_members_confirm_format(format).await {
-            return Err(unreachable());
-        }
-        let body = command::Body::RaiseFormat(RaiseFormat { format });
-        guard.propose(proposer, body, None).await?;
-        return Ok(format);
-    }
-    if format < FORMAT_NEWEST {
+    let Some(format) = probe_common_format_version(&guard.consensus).await else {
+        let detail = "not all servers are reachable; see `mintmark cluster status`";
+        return Err(refused(detail.to_owned()));
+    };
+    if format <= now {
         let detail =
             format!("a server's version supports no format above {format}: upgrade it, then retry");
         return Err(refused(detail));
     }
-    Ok(now)
+    let body = command::Body::RaiseFormat(RaiseFormat { format });
+    guard.propose(proposer, body, None).await?;
+    Ok(format)
 }

@@ -52,13 +52,22 @@ async fn a_follower_that_has_missed_the_new_format_catches_up_instead_of_refusin
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_has_just_stopped_does_not_confirm_a_format() {
+async fn a_probe_of_the_format_does_not_depend_on_earlier_reports() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().consensus.clone();
-    let newest = mintmark_state::FORMAT_NEWEST;
-    assert!(leader.all_members_confirm_format(newest).await);
-    assert!(!leader.all_members_confirm_format(newest + 1).await);
+    let newest = Some(mintmark_state::FORMAT_NEWEST);
+    let probe = || leader.probe_common_format_version([1].into());
+    assert_eq!(probe().await, newest);
+    let with_admitted_server = leader.probe_common_format_version([4].into());
+    assert_eq!(with_admitted_server.await, None);
+
     cluster.stop(3).await;
-    assert_eq!(leader.format_version_of(3), Some(newest));
-    assert!(!leader.all_members_confirm_format(newest).await);
+    assert_eq!(leader.format_version_of(3), newest);
+    assert_eq!(probe().await, None);
+
+    tokio::time::sleep(std::time::Duration::from_millis(6_500)).await;
+    cluster.start(3).await;
+    assert_eq!(leader.format_version_of(3), None);
+    assert_eq!(probe().await, newest);
+    assert_eq!(leader.format_version_of(3), newest);
 }
