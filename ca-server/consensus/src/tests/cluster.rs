@@ -361,11 +361,7 @@ async fn a_member_that_was_rolled_back_is_refused_and_stops() {
     cluster.settled().await;
     cluster.propose(node, "b").await.unwrap();
     cluster.all_have(&["a", "b"]).await;
-    cluster.stop(node).await;
-    cluster.disks[&node].set_image(&backup);
-    let rolled_back = cluster.disks[&node].restart();
-    cluster.disks.insert(node, rolled_back);
-    cluster.start(node).await;
+    cluster.revert(node, &backup).await;
     let failed = cluster.nodes[&node].consensus.wait_for_failure();
     let fault = tokio::time::timeout(PATIENCE, failed).await.unwrap();
     assert!(matches!(fault, RaftFault::RolledBack), "{fault}");

@@ -19,7 +19,7 @@ use mintmark_runtime::disk::OsDisk;
 use mintmark_runtime::drain::{DrainTrigger, drain};
 use mintmark_runtime::network::{Address, BoxStream, Listener, Network, SocketPermissions};
 use mintmark_runtime::task::Tasks;
-use mintmark_runtime::testing::disk::{SimDisk, WriteSurvival};
+use mintmark_runtime::testing::disk::{DiskImage, SimDisk, WriteSurvival};
 use mintmark_runtime::testing::{ElapsedClock, MemoryNetwork};
 use mintmark_runtime::tls::ClientConfigSource;
 use rustls_pki_types::CertificateDer;
@@ -390,6 +390,14 @@ impl Cluster {
         running.consensus.shutdown().await;
         running.tasks.shutdown(Duration::ZERO).await;
         running.tasks.wait_until_all_ended().await;
+    }
+
+    /// Restarts a member from an earlier copy of its disk.
+    pub async fn revert(&mut self, node: NodeId, copy: &DiskImage) {
+        self.stop(node).await;
+        self.disks[&node].set_image(copy);
+        self.disks.insert(node, self.disks[&node].restart());
+        self.start(node).await;
     }
 
     /// Power goes.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use mintmark_runtime::testing::disk::DiskImage;
 use tokio::time::sleep;
 
 use super::harness::{Cluster, address, status_is};
@@ -36,6 +37,13 @@ async fn assert_member_2_is_kept(cluster: &Cluster) {
     assert_eq!(names, ["a", "lost"]);
 }
 
+/// Commits an entry, stops member 2, and reverts member 1 to a copy without that entry.
+async fn lose_a_commit(cluster: &mut Cluster, copy: &DiskImage) {
+    cluster.propose(2, "lost").await.unwrap();
+    cluster.stop(2).await;
+    cluster.revert(1, copy).await;
+}
+
 /// Members 1 and 3 commit `later` entries, and lack one that the stopped member 2 has.
 async fn forked(later: usize) -> Cluster {
     let mut cluster = Cluster::of(3).await;
@@ -43,12 +51,7 @@ async fn forked(later: usize) -> Cluster {
     cluster.all_have(&["a"]).await;
     cluster.stop(3).await;
     let copy = cluster.disks[&1].image();
-    cluster.propose(2, "lost").await.unwrap();
-    cluster.stop(2).await;
-    cluster.stop(1).await;
-    cluster.disks[&1].set_image(&copy);
-    cluster.disks.insert(1, cluster.disks[&1].restart());
-    cluster.start(1).await;
+    lose_a_commit(&mut cluster, &copy).await;
     cluster.start(3).await;
     let leader = cluster.settled().await;
     for _ in 0..later {
@@ -89,12 +92,8 @@ async fn a_non_voter_survives_the_revert_of_the_only_voter() {
     for restarts in 0..3 {
         let mut cluster = Cluster::of(1).await;
         cluster.start(2).await;
-        cluster
-            .leader()
-            .consensus
-            .add_learner(2, &address(2))
-            .await
-            .unwrap();
+        let voter = &cluster.leader().consensus;
+        voter.add_learner(2, &address(2)).await.unwrap();
         cluster.propose(2, "a").await.unwrap();
         let copy = cluster.disks[&1].image();
         for _ in 0..restarts {
@@ -102,12 +101,7 @@ async fn a_non_voter_survives_the_revert_of_the_only_voter() {
             cluster.start(1).await;
             sleep(SECOND).await;
         }
-        cluster.propose(2, "lost").await.unwrap();
-        cluster.stop(2).await;
-        cluster.stop(1).await;
-        cluster.disks[&1].set_image(&copy);
-        cluster.disks.insert(1, cluster.disks[&1].restart());
-        cluster.start(1).await;
+        lose_a_commit(&mut cluster, &copy).await;
         cluster.propose(1, "later").await.unwrap();
         cluster.start(2).await;
         assert_member_2_is_kept(&cluster).await;
