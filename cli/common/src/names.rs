@@ -157,7 +157,7 @@ impl Names {
         let mut client = SignInClient::new(channel.clone());
         let caller = client.who_am_i(local(WhoAmIRequest {})).await;
         let caller = caller.ok()?.into_inner();
-        if !caller.roles.iter().any(|role| reads_cluster_wide(role)) {
+        if !reads_cluster_wide(&caller.roles) {
             if let Some(own) = Subject::parse(&caller.caller) {
                 self.insert(own, &caller.name);
             }
@@ -246,11 +246,14 @@ fn local<T>(message: T) -> Request<T> {
     Consistency::Local.to_request(message)
 }
 
-/// Interprets a role as `WhoAmI` reports it.
-fn reads_cluster_wide(role: &str) -> bool {
-    let parsed = role.parse::<OperatorRole>();
-    role.starts_with("everything")
-        || parsed.is_ok_and(|role| role.allows(Permission::ReadClusterWide))
+/// Returns true if any of the roles that `WhoAmI` reports can read cluster-wide resources. A role that is unknown here,
+/// such as that of the admin socket, is assumed to.
+pub fn reads_cluster_wide(roles: &[String]) -> bool {
+    roles.iter().any(|text| {
+        let name = text.split(' ').next().unwrap_or_default();
+        let role = name.parse::<OperatorRole>().ok();
+        role.is_none_or(|role| role.allows(Permission::ReadClusterWide))
+    })
 }
 
 #[cfg(test)]
@@ -310,11 +313,12 @@ mod tests {
 
     #[test]
     fn only_cluster_wide_roles_list_names() {
+        assert!(!reads_cluster_wide(&[]));
         for role in ["admin", "security", "auditor", "everything, by an entry"] {
-            assert!(reads_cluster_wide(role), "{role}");
+            assert!(reads_cluster_wide(&[role.to_owned()]), "{role}");
         }
         for role in ["tenant", "tenant /acme", "developer /lab"] {
-            assert!(!reads_cluster_wide(role), "{role}");
+            assert!(!reads_cluster_wide(&[role.to_owned()]), "{role}");
         }
     }
 }

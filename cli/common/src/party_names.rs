@@ -7,6 +7,7 @@ use tonic::transport::Channel;
 
 use crate::agent_presence::{fetch_agent_presence, format_node_names};
 use crate::agent_status::AgentStatus;
+use crate::summary::count_omitted;
 
 /// Maximum number of parties that a list names.
 const NAMED_MAX: usize = 5;
@@ -41,13 +42,10 @@ impl PartyNames {
         let names: Vec<&str> = shown
             .map(|id| self.0.get(id).unwrap_or(id).as_str())
             .collect();
-        match total
+        let omitted = total
             .max(parties.len() as u64)
-            .saturating_sub(names.len() as u64)
-        {
-            0 => names.join(", "),
-            more => format!("{} and {more} more", names.join(", ")),
-        }
+            .saturating_sub(names.len() as u64);
+        count_omitted(names.join(", "), " ", omitted)
     }
 }
 

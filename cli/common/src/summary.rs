@@ -5,9 +5,18 @@ const ITEMS_MAX: usize = 10;
 /// Joins the first items, and counts the rest.
 pub fn summarize(items: &[impl AsRef<str>], separator: &str) -> String {
     let first: Vec<&str> = items.iter().take(ITEMS_MAX).map(AsRef::as_ref).collect();
-    match items.len() - first.len() {
-        0 => first.join(separator),
-        more => format!("{}{separator}and {more} more", first.join(separator)),
+    count_omitted(
+        first.join(separator),
+        separator,
+        (items.len() - first.len()) as u64,
+    )
+}
+
+/// Appends the number of omitted items, if there are any, to the items that are shown.
+pub fn count_omitted(shown: String, separator: &str, omitted: u64) -> String {
+    match omitted {
+        0 => shown,
+        more => format!("{shown}{separator}and {more} more"),
     }
 }
 

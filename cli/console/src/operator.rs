@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::names::reads_cluster_wide;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_client::shell::quote;
-use mintmark_governance::role::{OperatorRole, Permission};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1::Status;
@@ -152,17 +152,9 @@ impl Operator {
         Ok(operator)
     }
 
-    /// Returns true if the operator has roles, and none can read cluster-wide resources. An unknown role is assumed to.
+    /// Returns true if the operator has roles, and none can read cluster-wide resources.
     pub fn is_scoped(&self) -> bool {
-        let is_scoped = |text: &String| {
-            let role = text
-                .split(' ')
-                .next()
-                .unwrap_or_default()
-                .parse::<OperatorRole>();
-            role.is_ok_and(|role| !role.allows(Permission::ReadClusterWide))
-        };
-        !self.who.roles.is_empty() && self.who.roles.iter().all(is_scoped)
+        !self.who.roles.is_empty() && !reads_cluster_wide(&self.who.roles)
     }
 
     /// Returns the trust domain name, or an empty string if it is unknown.

@@ -1,9 +1,9 @@
 //! Tells the operator how long a withdrawal takes for Pod Certificates and Istio proxies, which cannot be notified.
 
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::names::reads_cluster_wide;
 use mintmark_client::connect::send_request;
 use mintmark_client::notice::print_note;
-use mintmark_governance::role::{OperatorRole, Permission};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{
     ListAuthoritiesRequest, cluster_client::ClusterClient,
@@ -11,6 +11,8 @@ use mintmark_proto::mintmark::cluster::v1::{
 use mintmark_proto::mintmark::signin::v1::{WhoAmIRequest, sign_in_client::SignInClient};
 use mintmark_proto::mintmark::state::v1::Authority;
 use tonic::transport::Channel;
+
+use super::authority::pods::last_pod_expiry;
 
 /// The kind of object that a command has withdrawn.
 #[derive(Clone, Copy, Debug)]
@@ -37,15 +39,7 @@ async fn readable_authorities(channel: Channel) -> Option<Vec<Authority>> {
     let mut sign_in = SignInClient::new(channel.clone());
     let request = sign_in.who_am_i(WhoAmIRequest {});
     let who = send_request("identify the caller", request).await.ok()?;
-    let cannot_read = |text: &String| {
-        let role = text
-            .split(' ')
-            .next()
-            .unwrap_or_default()
-            .parse::<OperatorRole>();
-        role.is_ok_and(|role| !role.allows(Permission::ReadClusterWide))
-    };
-    if who.roles.iter().all(cannot_read) {
+    if !reads_cluster_wide(&who.roles) {
         return None;
     }
     let mut cluster = ClusterClient::new(channel);
@@ -60,11 +54,7 @@ fn describe_delays(
     now: Timestamp,
 ) -> Option<String> {
     let until = match authorities {
-        Some(authorities) => {
-            let expiries = authorities.iter().map(|one| one.last_pod_svid_not_after_ms);
-            let last = Timestamp::from_unix_millis(expiries.max()?);
-            (last > now).then(|| format!("{last} at the latest"))?
-        }
+        Some(authorities) => format!("{} at the latest", last_pod_expiry(authorities, now)?),
         None => "they expire".to_owned(),
     };
     let pods = match withdrawn {

@@ -31,20 +31,31 @@ pub async fn fetch_pod_notices(
     pod_notices(&authorities, change, context.now())
 }
 
+/// Returns when the last certificate of any pod or proxy expires, or `None` if none is valid.
+pub fn last_pod_expiry(authorities: &[Authority], now: Timestamp) -> Option<Timestamp> {
+    authorities
+        .iter()
+        .filter_map(|one| pod_expiry(one, now))
+        .max()
+}
+
+fn pod_expiry(authority: &Authority, now: Timestamp) -> Option<Timestamp> {
+    let expiry = Timestamp::from_unix_millis(authority.last_pod_svid_not_after_ms);
+    (now < expiry).then_some(expiry)
+}
+
 pub(super) fn pod_notices(
     authorities: &[Authority],
     change: RootChange,
     now: Timestamp,
 ) -> Vec<(&'static str, String)> {
-    let in_use = || {
-        authorities
-            .iter()
-            .filter(|one| now.unix_millis() < one.last_pod_svid_not_after_ms)
-    };
-    let Some(last_expiry) = in_use().map(|one| one.last_pod_svid_not_after_ms).max() else {
+    let Some(last_expiry) = last_pod_expiry(authorities, now) else {
         return Vec::new();
     };
-    let proxy_ttl = in_use().map(|one| one.proxy_svid_ttl_seconds).max();
+    let in_use = authorities
+        .iter()
+        .filter(|one| pod_expiry(one, now).is_some());
+    let proxy_ttl = in_use.map(|one| one.proxy_svid_ttl_seconds).max();
     let proxy_ttl = Duration::from_secs(proxy_ttl.unwrap_or(0));
     let mut notices = Vec::new();
     match change {
@@ -62,7 +73,7 @@ pub(super) fn pod_notices(
             }
         }
         RootChange::Forced => {
-            let until = Timestamp::from_unix_millis(last_expiry);
+            let until = last_expiry;
             if !proxy_ttl.is_zero() {
                 let text = format!(
                     "it keeps its current roots and certificates until its next renewal, by {until} at the latest, \
