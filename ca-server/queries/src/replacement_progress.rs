@@ -13,7 +13,8 @@ use mintmark_state::{State, is_pending_or_in_bundle, missing_acknowledgements};
 use crate::compromise::must_revoke;
 use crate::rotation::{REVOCATION_GRACE, proof_deadline, renewal_spread, revocable_from};
 use crate::rotation_deadlines::{
-    COMPROMISE_REVOCATION_WAIT, activation_deadline, awaited_renewals, revocation_deadline,
+    COMPROMISE_REVOCATION_WAIT, STALL_TIME, activation_deadline, awaited_renewals,
+    is_waiting_for_most_agents, revocation_deadline,
 };
 
 /// How long parties that are online usually take to acknowledge a step.
@@ -21,9 +22,6 @@ const ACKNOWLEDGEMENT_TIME: Duration = Duration::from_secs(2);
 
 /// A party that takes longer than this is probably offline.
 const ACKNOWLEDGEMENT_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// A step is stalled once it is this much later than in a healthy cluster.
-const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// Maximum number of awaited parties listed in a report.
 const AWAITED_NAMES_MAX: usize = 100;
@@ -60,7 +58,8 @@ pub struct AuthorityKindProgress {
     pub waiting_for: Vec<String>,
     /// The number of parties that have not yet completed this phase.
     pub waiting_count: usize,
-    /// When this phase ends at the latest, provided that the servers can act.
+    /// When this phase ends at the latest, provided that the servers can act. A stalled phase has no deadline
+    /// while it waits for most agents.
     pub deadline: Option<Timestamp>,
     /// Whether this phase is taking much longer than in a healthy cluster.
     pub is_stalled: bool,
@@ -149,6 +148,9 @@ fn report(
     let is_running = replacement.ended_at_ms == 0
         && !replacement.paused
         && scene.phase != ReplacementPhase::Done;
+    let is_suspended = is_running
+        && (scene.kind == AuthorityKind::X509 || scene.phase == ReplacementPhase::Activate)
+        && is_waiting_for_most_agents(state, now);
     AuthorityKindProgress {
         kind: scene.kind,
         phase: scene.phase,
@@ -162,8 +164,8 @@ fn report(
             .into_iter()
             .take(AWAITED_NAMES_MAX)
             .collect(),
-        deadline: is_running.then_some(step.deadline),
-        is_stalled: is_running && now.since(step.due) >= STALL_TIME,
+        deadline: (is_running && !is_suspended).then_some(step.deadline),
+        is_stalled: is_suspended || is_running && now.since(step.due) >= STALL_TIME,
         expected_completion: step.expected,
     }
 }

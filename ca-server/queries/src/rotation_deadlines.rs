@@ -2,15 +2,19 @@
 //!
 //! Each step has its own deadline, counted from the previous step, so a late step does not use up the time of the next
 //! one. An agent that the activation skipped does not delay the revocation as well. After a compromise, the waits add up
-//! to less than five minutes.
+//! to less than five minutes. Deadlines are meant for a minority of the agents: see [`is_waiting_for_most_agents`].
 
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority};
+use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityKind};
 use mintmark_state::State;
 
-use crate::compromise::must_revoke;
+use crate::compromise::{must_revoke, unfinished_response};
+use crate::rotation::{pending_x509_authority, revocable_from};
+
+/// A step is stalled once it is this much later than in a healthy cluster.
+pub(crate) const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// How long a step of a manual rotation waits by default. This allows for a reboot.
 const DEFAULT_WAIT: Duration = Duration::from_secs(120);
@@ -84,4 +88,53 @@ pub(crate) fn awaited_renewals<'a>(
         .agents_with_svids_signed_by(old, now)
         .filter(move |node| node.acknowledged_bundle_sequence >= sequence_min)
         .filter(move |node| now < deadline || !node.streams)
+}
+
+/// Returns true if the deadlines are suspended because more than half of the agents are late. The likely cause is then
+/// on the servers' side, such as their load balancer, and skipping the agents would cut off the fleet.
+///
+/// An operator overrides this by tainting the active authority, or by giving a manual rotation a deadline. The
+/// revocation of a compromised authority does not wait: agents that know its successor recover by themselves.
+#[must_use]
+pub fn is_waiting_for_most_agents(state: &State, now: Timestamp) -> bool {
+    let kind = AuthorityKind::X509;
+    let Some(active) = state.active_authority(kind) else {
+        return false;
+    };
+    let are_most_late = |due: Timestamp, is_late: &dyn Fn(&AttestedNode) -> bool| {
+        let agents = || state.agents_to_wait_for(now);
+        now.since(due) >= STALL_TIME
+            && agents().filter(|node| is_late(node)).count() > agents().count() / 2
+    };
+    let activation_waits = || {
+        let next = pending_x509_authority(state).filter(|next| next.published_at_ms != 0);
+        !state.activation_is_forced(kind, now)
+            && next.is_some_and(|next| {
+                let published = Timestamp::from_unix_millis(next.published_at_ms);
+                // An agent that still renews can reach the servers, and must not extend the wait indefinitely.
+                let stalled_at_ms = published.saturating_add(STALL_TIME).unix_millis();
+                are_most_late(published, &|node| {
+                    node.acknowledged_bundle_sequence < next.published_sequence
+                        && node.last_issued_at_ms < stalled_at_ms
+                })
+            })
+    };
+    let revocation_waits = |old: &Authority| {
+        old.tainted
+            && state.should_withdraw_authority(old)
+            && are_most_late(revocable_from(old), &|node| {
+                node.streams
+                    && node.acknowledged_bundle_sequence >= active.published_sequence
+                    && node.replaced_sequence < old.tainted_sequence
+            })
+    };
+    if unfinished_response(state).is_some() {
+        return must_revoke(state, active) && activation_waits();
+    }
+    let running = state.running_replacement();
+    running.is_some_and(|one| one.deadline_seconds == 0)
+        && match state.should_replace_authority(active) {
+            true => activation_waits(),
+            false => state.authorities(kind).any(revocation_waits),
+        }
 }

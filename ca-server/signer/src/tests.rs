@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod boundary;
+pub(crate) mod deadlines;
 
 use std::io::Read as _;
 

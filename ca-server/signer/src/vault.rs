@@ -353,3 +353,24 @@ impl DataKey {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mintmark_proto::mintmark::state::v1::AuthorityState;
+    use mintmark_state::FORMAT_NEWEST;
+
+    use crate::tests::deadlines::{COMPROMISE, Fleet};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sealed_server_skips_no_agent() {
+        let fleet = Fleet::start(FORMAT_NEWEST, COMPROMISE).await;
+        assert_eq!(fleet.outgoing_after(5).await, AuthorityState::Active);
+        fleet.acknowledge("a").await;
+        let vault = &fleet.server.signer.secrets.0.vault;
+        let pair = vault.lock().pair.take();
+        assert_eq!(fleet.outgoing_after(90).await, AuthorityState::Active);
+        vault.lock().pair = pair;
+        assert_eq!(fleet.outgoing_after(25).await, AuthorityState::Active);
+        assert_eq!(fleet.outgoing_after(10).await, AuthorityState::Old);
+    }
+}

@@ -16,6 +16,11 @@ pub fn awaited_parties(replacement: &Replacement) -> Vec<&[String]> {
     running.map(|part| part.waiting_for.as_slice()).collect()
 }
 
+/// Returns true if the servers have suspended the deadline, because it would skip most agents.
+pub fn is_deadline_suspended(part: &Part) -> bool {
+    part.stalled && part.deadline_ms == 0
+}
+
 /// Describes the current phase for one kind of authority, and what it is waiting for.
 pub fn describe_step(part: &Part, replacement: &Replacement, names: &PartyNames) -> String {
     if replacement.aborted && part.phase() != Phase::Done {
@@ -43,6 +48,9 @@ pub fn describe_step(part: &Part, replacement: &Replacement, names: &PartyNames)
         );
     }
     match part.deadline_ms {
+        _ if is_deadline_suspended(part) => {
+            format!("{text}; the deadline is suspended while most agents are missing")
+        }
         0 => text,
         at_ms => format!("{text}; deadline {}", format_unix_millis(at_ms)),
     }

@@ -30,6 +30,7 @@ use mintmark_queries::rotation::{
     RotationStep, authorities_needing_key_proof, due_steps, is_private_key_needed,
     newest_x509_authority, pending_x509_authority,
 };
+use mintmark_queries::rotation_deadlines::is_waiting_for_most_agents;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -57,8 +58,8 @@ const WAKE_PAUSE: Duration = Duration::from_millis(20);
 pub(super) const FOLLOWER_TAKEOVER_DELAY: Duration = Duration::from_secs(15);
 /// Initial and maximum backoff after a failure.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// How long the cluster must have had a quorum before a step skips anyone. A deadline can pass during an outage, in
-/// which nobody could acknowledge anything.
+/// How long after an outage a step may skip anyone. A deadline can pass during an outage, in which agents could not
+/// acknowledge or renew anything.
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
 /// A longer time without a quorum counts as an outage. An election takes less.
 const QUORUM_GAP_MAX: Duration = Duration::from_secs(5);
@@ -173,15 +174,22 @@ impl AuthorityRotation {
         let mut proofs = StepAttempt::new();
         let mut due: Vec<(RotationStep, StepAttempt)> = Vec::new();
         let mut pruned = Instant::now();
-        let (mut quorum_since, mut quorum_seen) = (Instant::now(), Instant::now());
+        let (mut outage_seen, mut quorum_seen) = (Instant::now(), Instant::now());
         while schedule.next().await {
             if proofs.may_try() {
                 let outcome = job.prove_all().await;
                 proofs.record(&outcome, job.host.entropy.as_ref());
             }
             let (now, node_id) = (job.host.clock.now(), job.keyring.node_id());
-            if quorum_seen.elapsed() > QUORUM_GAP_MAX {
-                quorum_since = Instant::now();
+            // If only this server is sealed, another one takes over the step. Suspended issuance does not count,
+            // because one SVID forged with a stolen key can cause it.
+            let is_outage = quorum_seen.elapsed() > QUORUM_GAP_MAX
+                || job.keyring.vault.is_sealed()
+                || job
+                    .consensus
+                    .read(|state| is_waiting_for_most_agents(state, now));
+            if is_outage {
+                outage_seen = Instant::now();
             }
             if job
                 .consensus
@@ -190,7 +198,7 @@ impl AuthorityRotation {
             {
                 quorum_seen = Instant::now();
             }
-            let may_skip = quorum_since.elapsed() >= RECONNECT_TIME;
+            let may_skip = outage_seen.elapsed() >= RECONNECT_TIME;
             let steps = job.consensus.read(|state| {
                 let mut steps = due_steps(state, node_id, now);
                 steps.retain(|step| may_skip || !step.skips_parties(state, now));

@@ -1,7 +1,9 @@
 //! Checks for a stalled rotation, an unfinished compromise, and the nodes that a compromise left behind.
 
 use mintmark_cli_common::party_names::PartyNames;
-use mintmark_cli_common::rotation_progress::{awaited_parties, describe_step};
+use mintmark_cli_common::rotation_progress::{
+    awaited_parties, describe_step, is_deadline_suspended,
+};
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
 use mintmark_proto::mintmark::cluster::v1::{Replacement, Status};
@@ -14,6 +16,8 @@ use crate::finding::{Finding, Severity};
 pub const REPLACE_ROOT: &str = "move the cluster to a new upstream root, then run `mintmark authority rotate --kind x509 --wait`";
 const UNBLOCK_SERVERS: &str = "fix the other findings: a lost quorum, a sealed vault, an unusable upstream CA or a missing import \
      prevents this step";
+const RECONNECT_AGENTS: &str =
+    "check that agents can reach an unsealed server, including through any load balancer";
 
 pub(super) async fn findings(channel: &Channel, status: &Status) -> Vec<Finding> {
     let names = PartyNames::fetch(channel, &status.members, &listed_parties(status)).await;
@@ -103,7 +107,22 @@ pub fn unfinished_compromise(status: &Status, names: &PartyNames) -> Option<Find
     };
     let finding = Finding::new("compromise", Severity::Critical, what)
         .with_reason("an attacker who has the removed server's keys can still forge identities");
-    Some(finding.fix(start_servers_advice(status).unwrap_or_else(|| fix.to_owned())))
+    let advice = missing_agents_advice(status).or_else(|| start_servers_advice(status));
+    Some(finding.fix(advice.unwrap_or_else(|| fix.to_owned())))
+}
+
+/// Returns advice if the response to a compromise is waiting for most agents.
+fn missing_agents_advice(status: &Status) -> Option<String> {
+    let mut parts = compromise_response(status)?.parts.iter();
+    // The active authority is the newest of those being replaced.
+    let active = parts
+        .find(|part| part.kind() != AuthorityKind::Jwt && is_deadline_suspended(part))?
+        .replaced
+        .last()?;
+    Some(format!(
+        "{RECONNECT_AGENTS}. To continue without them, run `mintmark authority taint {active}`: each skipped agent \
+         then needs the new pin"
+    ))
 }
 
 /// Names only unreachable servers, since the reachable servers will catch up shortly.
@@ -142,9 +161,15 @@ fn stalled_rotation(status: &Status, names: &PartyNames) -> Option<Finding> {
     let command = format!("mintmark authority rotate{kind}{keep_old}");
     let (what, fix) = if rotation.paused {
         ("a rotation is paused".to_owned(), command)
+    } else if missing_agents_advice(status).is_some() {
+        // A deadline would have no effect, and the compromise has its own finding.
+        return None;
     } else {
         let part = rotation.parts.iter().find(|part| part.stalled)?;
         let fix = match is_blocked_by_servers(part) {
+            _ if is_deadline_suspended(part) => format!(
+                "{RECONNECT_AGENTS}. If no workloads run on the missing nodes, skip them: `{command} --deadline 10s`"
+            ),
             true => UNBLOCK_SERVERS.to_owned(),
             false => format!(
                 "start them, or wait for the deadline. If no workloads run on them, skip them now: `{command} --deadline 10s`"
@@ -244,6 +269,25 @@ mod tests {
             critical
         );
         assert_eq!(found(|_, c| c.root_trusted_until_ms = 1), critical);
+    }
+
+    #[test]
+    fn a_suspended_deadline_comes_with_the_command_that_overrides_it() {
+        let mut suspended = rotation(true, false);
+        for part in &mut suspended.parts {
+            part.replaced = vec!["old".into(), "active".into()];
+        }
+        let mut status = Status {
+            replacement: Some(suspended.clone()),
+            ..Status::default()
+        };
+        let text =
+            |status: &Status| format!("{:?}", named_findings(status, &PartyNames::default()));
+        assert!(text(&status).contains(RECONNECT_AGENTS));
+        assert!(text(&status).contains("--deadline 10s"));
+        status.compromise.get_or_insert_default().replacement = Some(suspended);
+        assert!(text(&status).contains("`mintmark authority taint active`"));
+        assert!(!text(&status).contains("--deadline"));
     }
 
     #[test]

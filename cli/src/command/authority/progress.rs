@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::party_names::PartyNames;
-use mintmark_cli_common::rotation_progress::{awaited_parties, describe_step};
+use mintmark_cli_common::rotation_progress::{
+    awaited_parties, describe_step, is_deadline_suspended,
+};
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -40,7 +42,9 @@ impl ProgressWatch {
             let step = describe_step(part, replacement, &names);
             format!("{}{paused}  {step}", kind_name(part.kind()))
         });
-        self.print(lines.collect());
+        let is_suspended = replacement.parts.iter().any(is_deadline_suspended);
+        let advice = is_suspended.then(|| "`mintmark doctor` shows how to proceed".to_owned());
+        self.print(lines.chain(advice).collect());
     }
 
     /// Prints the lines that the previous call did not have.
