@@ -21,6 +21,14 @@ pub(crate) fn must_revoke(state: &State, authority: &Authority) -> bool {
     state.is_authority_compromised(authority) && !state.servers().any(|server| server.compromised)
 }
 
+/// Returns true if an expired SVID from this authority proves nothing. A compromised authority can leave the bundle
+/// untainted, before the compromise is reported or under a leader that runs release 0.4.
+#[must_use]
+pub fn is_distrusted(state: &State, authority: &Authority) -> bool {
+    authority.tainted
+        || state.is_authority_compromised(authority) && !is_pending_or_in_bundle(authority)
+}
+
 /// Describes the response as a replacement of all kinds, while any compromised authority remains.
 #[must_use]
 pub fn unfinished_response(state: &State) -> Option<Replacement> {

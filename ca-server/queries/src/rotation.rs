@@ -537,8 +537,8 @@ fn retirable(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rotat
         .map(|authority| removal(state, authority))
 }
 
-/// Plans the removal of an authority that has no valid SVIDs. Servers still recognize expired SVIDs from a retired
-/// authority, so a compromised one is revoked instead.
+/// Plans the removal of an authority that has no valid SVIDs. Servers of release 0.4 recognize expired SVIDs from any
+/// retired authority, so a compromised one is revoked instead.
 fn removal(state: &State, authority: &Authority) -> RotationStep {
     let id = authority.id.clone();
     match (state.is_authority_compromised(authority), authority.tainted) {

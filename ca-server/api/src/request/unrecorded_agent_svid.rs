@@ -14,6 +14,7 @@ use mintmark_identity::svid::x509::{Serial, Usage, VerifiedX509Svid};
 use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::raft::v1::{AdoptAgent, HoldIssuing, Refusal, command};
 use mintmark_proto::mintmark::state::v1::Authority;
+use mintmark_queries::compromise::is_distrusted;
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_state::{FORMAT_EPOCHS, FORMAT_RELEASE_0_3, State, UnknownAgentAction};
 use rustls_pki_types::CertificateDer;
@@ -62,8 +63,9 @@ impl UnrecordedAgentSvid {
         let chain: Vec<_> = chain
             .map(|der| CertificateDer::from(der.as_slice()))
             .collect();
-        // Inactive authorities may have signed SVIDs that are still in use, but tainted ones are not trusted.
-        let trust = state.trust_from_authorities(|one| !one.tainted, vouched_authorities)?;
+        // Inactive authorities may have signed SVIDs that are still in use.
+        let trust =
+            state.trust_from_authorities(|one| !is_distrusted(state, one), vouched_authorities)?;
         let svid = trust.verify(&chain, at, Usage::Client).ok()?;
         let is_proven = svid.public_key_spki == proven_spki;
         is_proven.then(|| Self::new(&svid)).flatten()

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
     AdmitServer, ChangeSettings, RaiseFormat, Refusal, RemoveServer, ReplaceAuthorities,
+    RetireAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, Settings};
-use mintmark_queries::compromise::{stranded_agents, unfinished_response};
+use mintmark_queries::compromise::{is_distrusted, stranded_agents, unfinished_response};
 use mintmark_queries::replacement_progress::replacement_progress;
 use mintmark_queries::rotation::{RotationStep, due_steps};
 use mintmark_state::testing::*;
@@ -192,4 +193,22 @@ fn a_server_that_is_down_does_not_outlast_a_short_lived_authority() {
     cluster.sleep(2_000);
     let publish = RotationStep::Publish { id: "x1".into() };
     assert_eq!(due_steps(&cluster.state, 1, cluster.timestamp()), [publish]);
+}
+
+#[test]
+fn a_compromised_authority_that_was_only_retired_is_distrusted() {
+    let mut cluster = fleet(FORMAT_GUARDS, 0);
+    let prepare = cluster.prepare("x1", AuthorityKind::X509, 2);
+    let authority_id = "x1".to_owned();
+    for body in [
+        prepare,
+        Body::RetireAuthority(RetireAuthority { authority_id }),
+    ] {
+        cluster.accept(server_actor(1), body);
+    }
+    let distrusted =
+        |state: &State| ["x0", "x1"].map(|id| is_distrusted(state, state.authority(id).unwrap()));
+    assert_eq!(distrusted(&cluster.state), [false, false]);
+    cluster.accept(local_actor(), compromise());
+    assert_eq!(distrusted(&cluster.state), [false, true]);
 }
