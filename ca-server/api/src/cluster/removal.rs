@@ -16,6 +16,7 @@ use mintmark_access::proposer::Proposer;
 use mintmark_consensus::{ClockState, Consensus, ProposeError};
 use mintmark_proto::mintmark::cluster::v1::RemoveServerRequest;
 use mintmark_proto::mintmark::raft::v1::{Refusal, RemoveServer, command};
+use mintmark_queries::compromise::is_compromise_recorded;
 use mintmark_state::State;
 
 use crate::request::RequestGuard;
@@ -53,7 +54,14 @@ pub fn remove_server<'a>(
             compromised,
         };
         let body = command::Body::RemoveServer(body);
-        guard.propose(proposer, body, idempotency_key).await?;
+        // A second report would replace the new keys too, and change the pin again.
+        let is_repeated = compromised
+            && guard
+                .consensus
+                .read(|state| is_compromise_recorded(state, node_id));
+        if !is_repeated {
+            guard.propose(proposer, body, idempotency_key).await?;
+        }
         let left = wait_until_server_removed(&guard.consensus, node_id);
         let timeout = guard.consensus.extend_timeout(REMOVAL_TIMEOUT);
         Ok(tokio::time::timeout(timeout, left).await.is_ok())
