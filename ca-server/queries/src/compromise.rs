@@ -44,6 +44,15 @@ pub fn is_compromise_recorded(state: &State, node_id: u64) -> bool {
         && first_successor.is_some_and(|one| !state.may_authority_key_be_exposed(&one))
 }
 
+/// Returns true if a compromised server may have held the key of the pending CSR.
+#[must_use]
+pub fn is_requested_key_compromised(state: &State) -> bool {
+    let both = state.authority_request().zip(state.last_compromise_time());
+    both.is_some_and(|(request, at)| {
+        request.created_at_ms < at.unix_millis() && state.may_requested_key_be_exposed(request)
+    })
+}
+
 /// Describes the response as a replacement of all kinds, while any compromised authority remains.
 #[must_use]
 pub fn unfinished_response(state: &State) -> Option<Replacement> {

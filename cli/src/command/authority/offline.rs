@@ -30,7 +30,7 @@ pub struct ImportArgs {
     /// The certificate and any intermediate CA certificates, in any order: PEM, or one DER certificate per file.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Import even if a server was removed or a backup was restored after the CSR was created.
+    /// Import even if a server was removed or a backup was restored after the CSR was created, except after a compromise.
     #[arg(long)]
     allow_exposed_key: bool,
 }

@@ -8,6 +8,7 @@ use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::svid::x509::Certificate;
 use mintmark_proto::mintmark::raft::v1::{ImportAuthority, RequestAuthority};
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, PqMode};
+use mintmark_queries::compromise::is_requested_key_compromised;
 use mintmark_runtime::disk::Disk;
 
 use super::pinned::CANDIDATES_MAX;
@@ -101,6 +102,13 @@ impl AuthorityRotation {
         if certificates.len() > CANDIDATES_MAX {
             let problem = format!("there are more than {CANDIDATES_MAX} certificates");
             return Err(rejected(problem));
+        }
+        // An authority dates from its import, so this key would never be revoked.
+        if job.consensus.read(is_requested_key_compromised) {
+            return Err(rejected(
+                "a compromised server may have the key of the pending CSR. Start again with \
+                 `mintmark authority csr --new-key`",
+            ));
         }
         let pending = job.consensus.read(|state| {
             let request = state.authority_request()?;

@@ -4,9 +4,11 @@ use std::path::Path;
 
 use mintmark_identity::pem;
 use mintmark_proto::mintmark::raft::v1::{
-    ImportAuthority, Refusal, ReplaceAuthorities, TaintAuthority, actor,
+    Actor, AdmitServer, ForgetServer, ImportAuthority, Refusal, RemoveServer, ReplaceAuthorities,
+    TaintAuthority, actor,
 };
 use mintmark_proto::mintmark::state::v1::AuthorityState;
+use mintmark_queries::compromise::{trusted_through_root_until, unfinished_response};
 use mintmark_runtime::disk::MODE_PUBLIC;
 use mintmark_state::testing::local_actor;
 
@@ -183,4 +185,48 @@ async fn a_leader_with_a_stale_table_does_not_replace_an_imported_authority() {
     let prepared = rotation.prepare_authority(X509, local_actor()).await;
     tokio::time::sleep(seconds(10)).await;
     assert_eq!(server.active(X509).unwrap().id, prepared.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_compromise_under_a_root_needs_a_new_key_and_is_reported_while_the_root_stays() {
+    let root = OtherCa::new("root", None);
+    let server = start(&root).await;
+    let stolen = server.import(&server.ceremony(&root, YEAR).await).await;
+    let exposed = server.ceremony(&root, YEAR).await;
+    tokio::time::sleep(seconds(1)).await;
+    let mut second = mintmark_state::testing::server(0, "two");
+    second.incarnation = vec![0xee; 16];
+    for body in [
+        Body::AdmitServer(AdmitServer {
+            server: Some(second),
+            ..AdmitServer::default()
+        }),
+        Body::RemoveServer(RemoveServer {
+            node_id: 2,
+            compromised: true,
+        }),
+        Body::ForgetServer(ForgetServer { node_id: 2 }),
+    ] {
+        server.test.apply_as(Actor::server(1), body).await;
+    }
+    tokio::time::sleep(seconds(10)).await;
+    let refused = server
+        .test
+        .signer
+        .rotation
+        .draft_import(vec![exposed], true);
+    assert!(refused.unwrap_err().to_string().contains("csr --new-key"));
+    assert!(server.issues().await);
+
+    server.import(&server.ceremony(&root, YEAR).await).await;
+    tokio::time::sleep(seconds(20)).await;
+    server.test.consensus.read(|state| {
+        assert_eq!(unfinished_response(state), None);
+        assert_eq!(
+            state.authority(&stolen.id).unwrap().state(),
+            AuthorityState::Revoked
+        );
+        let until = trusted_through_root_until(state, server.now()).unwrap();
+        assert_eq!(until.unix_millis(), stolen.not_after_ms);
+    });
 }
