@@ -102,15 +102,21 @@ pub fn stranded_agents(state: &State) -> Vec<&AttestedNode> {
     state.agent_records().filter(is_stranded).collect()
 }
 
-/// Returns a server that has blocked the replacement of the trust-domain key for too long. Without the old key, it
-/// could never authenticate its peers again, so the only way to skip it is to remove it.
-pub(crate) fn overdue_server(state: &State, now: Timestamp) -> Option<u64> {
-    let confirmed = &state.trust_domain_key_change()?.done_by;
-    let deadline = state.last_compromise_time()?.saturating_add(SERVER_WAIT);
-    let voters = || state.servers().filter(|server| !server.non_voter);
-    let ready = voters().filter(|server| confirmed.contains(&server.node_id));
-    let is_safe =
-        ready.count() > voters().count() / 2 && !state.servers().any(|server| server.leaving);
-    let server = state.servers_pending_key_change().next()?;
-    (deadline <= now && is_safe).then_some(server.node_id)
+/// Returns the servers that have blocked the replacement of the trust-domain key for too long. Without the old key, they
+/// could never authenticate their peers again, so the only way to skip them is to remove them.
+pub(crate) fn overdue_servers(state: &State, now: Timestamp) -> impl Iterator<Item = u64> {
+    let running = state
+        .trust_domain_key_change()
+        .zip(state.last_compromise_time());
+    let may_remove = running.is_some_and(|(change, compromised_at)| {
+        let voters = || state.servers().filter(|server| !server.non_voter);
+        let ready = voters().filter(|server| change.done_by.contains(&server.node_id));
+        now.since(compromised_at) >= SERVER_WAIT
+            && ready.count() > voters().count() / 2
+            && !state.servers().any(|server| server.leaving)
+    });
+    let pending = state.servers_pending_key_change();
+    pending
+        .filter(move |_| may_remove)
+        .map(|server| server.node_id)
 }

@@ -22,7 +22,7 @@ use mintmark_state::{
     next_data_key_step,
 };
 
-use crate::compromise::{must_revoke, overdue_server};
+use crate::compromise::{must_revoke, overdue_servers};
 use crate::rotation_deadlines::{
     COMPROMISE_SPREAD_MAX, activation_deadline, awaited_renewals, revocation_deadline,
 };
@@ -174,7 +174,7 @@ pub fn due_steps(state: &State, node_id: u64, now: Timestamp) -> Vec<RotationSte
         .then_some(RotationStep::TrustDomainKey);
     due.chain(next_data_key_step(state).map(RotationStep::DataKey))
         .chain(key)
-        .chain(overdue_server(state, now).map(|node_id| RotationStep::RemoveServer { node_id }))
+        .chain(overdue_servers(state, now).map(|node_id| RotationStep::RemoveServer { node_id }))
         .collect()
 }
 

@@ -248,3 +248,31 @@ fn a_server_that_blocks_the_change_is_removed_at_the_deadline_if_a_majority_is_r
     );
     assert!(cluster.state.trust_domain_key_change().unwrap().switched);
 }
+
+#[test]
+fn every_server_that_blocks_the_change_is_overdue() {
+    let mut cluster = three();
+    let format = mintmark_state::FORMAT_GUARDS;
+    cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    for (byte, name) in [(0xe4, "four"), (0xe5, "five")] {
+        let server = Some(Server {
+            peer_certificate: vec![byte],
+            incarnation: vec![byte; 16],
+            ..server(0, name)
+        });
+        let body = AdmitServer {
+            server,
+            ..AdmitServer::default()
+        };
+        cluster.accept(server_actor(1), Body::AdmitServer(body));
+    }
+    cluster.accept(local_actor(), remove(0, true));
+    let body = next_key(&cluster, &[1, 2, 3, 4, 5]);
+    cluster.accept(server_actor(1), body);
+    for node_id in 1..=3 {
+        cluster.accept(server_actor(node_id), confirm(node_id, false));
+    }
+    cluster.sleep(240_000);
+    let removals = [4, 5].map(|node_id| RotationStep::RemoveServer { node_id });
+    assert!(due_steps(&cluster.state, 1, cluster.timestamp()).ends_with(&removals));
+}

@@ -88,6 +88,13 @@ pub fn unfinished_compromise(status: &Status, names: &PartyNames) -> Option<Find
             format!("a compromised authority is still trusted ({step})"),
             fix,
         )
+    } else if !status.trust_domain_key_waits_for.is_empty() {
+        let servers = status.trust_domain_key_waits_for.join(", ");
+        (
+            format!("the trust-domain key has not been replaced yet (waiting for {servers})"),
+            "wait a minute. If a running server is still listed, fix the error in its log, or remove it: \
+             `mintmark cluster remove NODE_ID`",
+        )
     } else if status.trust_domain_key_outdated {
         let what = "the trust-domain key has not been replaced yet";
         (
@@ -288,6 +295,20 @@ mod tests {
         status.compromise.get_or_insert_default().replacement = Some(suspended);
         assert!(text(&status).contains("`mintmark authority taint active`"));
         assert!(!text(&status).contains("--deadline"));
+    }
+
+    #[test]
+    fn a_running_server_that_blocks_the_key_change_is_named() {
+        let status = Status {
+            trust_domain_key_outdated: true,
+            trust_domain_key_waits_for: vec!["ca2".into()],
+            ..Status::default()
+        };
+        let text = format!(
+            "{:?}",
+            unfinished_compromise(&status, &PartyNames::default())
+        );
+        assert!(text.contains("ca2") && text.contains("cluster remove"));
     }
 
     #[test]
