@@ -6,7 +6,7 @@
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, BeginEpoch, Command, CommandResult, RaiseFormat, Refusal, actor,
+    Actor, BeginEpoch, Command, CommandResult, RaiseFormat, Refusal, RemoveServer, actor,
 };
 
 use super::denials::{DenialReplayStep, LostDenial, PendingDenials, Remedy, ReplayOutcome};
@@ -72,7 +72,18 @@ impl Replay {
     /// # Errors
     /// If the command is refused.
     pub fn begin_epoch(&mut self, epoch: BeginEpoch) -> Result<(), NewEpochError> {
-        self.demand(Body::BeginEpoch(self.pending.add_to(epoch)))
+        // The trust-domain key is replaced when a compromised server has left. The epoch drops its record instead.
+        let drops_compromise =
+            epoch.only_server.is_some() && self.state.servers().any(|server| server.compromised);
+        self.demand(Body::BeginEpoch(self.pending.add_to(epoch)))?;
+        if drops_compromise {
+            // No server has ID 0, so this removes no member.
+            self.demand(Body::RemoveServer(RemoveServer {
+                node_id: 0,
+                compromised: true,
+            }))?;
+        }
+        Ok(())
     }
 
     fn replay_all(&mut self, denials: &[LostDenial]) {

@@ -6,8 +6,8 @@ use mintmark_events::document::LeafDocument;
 use mintmark_proto::mintmark::exchange::v1::TokenPlatform;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::mintmark::raft::v1::{
-    CreateApiKey, CreateSecret, PutFederation, PutTokenIssuer, PutVaultRecord, RemoveServer,
-    RotateApiKey, UpdateSecret,
+    AdmitServer, CreateApiKey, CreateSecret, PutFederation, PutTokenIssuer, PutVaultRecord,
+    RemoveServer, RotateApiKey, UpdateSecret,
 };
 use mintmark_proto::mintmark::secrets::v1::Secret;
 use mintmark_proto::mintmark::state::v1::{ApiKey, BundleEndpoint, KeyedSecret, Role, VaultRecord};
@@ -443,4 +443,28 @@ fn a_file_recreates_a_federation_that_the_backup_lacks_only_if_it_never_changed(
     let (mut changed, by_hand) = restored(&old, &now);
     assert_eq!(by_hand, ["federation.update"]);
     changed.refuse(server_actor(1), by_file(), Refusal::Conflict);
+}
+
+#[test]
+fn the_trust_domain_key_is_replaced_if_a_compromised_server_was_still_leaving() {
+    for compromised in [false, true] {
+        let mut old = TestCluster::with_governance();
+        let admit = AdmitServer {
+            server: Some(server(0, "two")),
+            ..AdmitServer::default()
+        };
+        old.accept(server_actor(1), Body::AdmitServer(admit));
+        old.accept(
+            local_actor(),
+            Body::RemoveServer(RemoveServer {
+                node_id: 2,
+                compromised,
+            }),
+        );
+        let mut epoch = next_epoch(&old.state);
+        epoch.only_server = Some(server(old.state.first_server_id(epoch.epoch), "new"));
+        let mut replay = Replay::in_newest_format(old.state.clone(), &[], old.timestamp()).unwrap();
+        replay.begin_epoch(epoch).unwrap();
+        assert_eq!(replay.state.is_pin_about_to_change(), compromised);
+    }
 }
