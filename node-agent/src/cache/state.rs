@@ -194,6 +194,8 @@ pub struct AgentState {
     /// History fingerprint of the last update. A server only resumes from `position` if its own fingerprint matches.
     pub history_fingerprint: u64,
     pub last_update_at: Option<Timestamp>,
+    /// Whether a server has sent an update since the agent started. The cache file may lack the latest entries.
+    pub is_confirmed: bool,
     /// The entries that the agent is authorized to serve.
     pub entries: CachedEntries,
     /// Whether some entries came from a server that does not report which ones are shared.
@@ -250,6 +252,7 @@ impl AgentState {
             position: None,
             history_fingerprint: 0,
             last_update_at: None,
+            is_confirmed: false,
             entries: CachedEntries::default(),
             has_unclassified_entries: false,
             bundles: Arc::default(),
@@ -429,6 +432,7 @@ impl AgentState {
         self.position = Some(update.position);
         self.history_fingerprint = update.history_fingerprint;
         self.last_update_at = Some(now);
+        self.is_confirmed = true;
         if !Arc::ptr_eq(&before, &self.bundles) {
             self.drop_unanchored_svids(&before);
             self.remember_left_keys(&before);

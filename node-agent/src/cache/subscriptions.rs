@@ -81,6 +81,7 @@ impl Subscriptions {
         let affects_all = !Arc::ptr_eq(&before.bundles, &after.bundles)
             || !Arc::ptr_eq(&before.privileged_ids, &after.privileged_ids)
             || before.denial != after.denial
+            || before.is_confirmed != after.is_confirmed
             || before.position.is_some() != after.position.is_some()
             // The clock was set back, so expired entries may be valid again.
             || to < from;

@@ -333,7 +333,13 @@ impl SdsStream {
             let secret = match (entitled.remove(name), self.names.kind_of(name)) {
                 (Some(secret), _) => secret.or_else(|| self.last_sent(name)),
                 (None, Some(kind)) if self.delivered.contains(name) => {
-                    Some(self.withdraw(name, kind, spiffe)?)
+                    // Before a restart, Envoy may have received a secret whose entry never reached the cache file.
+                    let is_withdrawn = state.is_confirmed
+                        || state.denial.is_some()
+                        || self.last_sent(name).is_some();
+                    is_withdrawn
+                        .then(|| self.withdraw(name, kind, spiffe))
+                        .transpose()?
                 }
                 // Wait for the grant or the entry.
                 (None, Some(ResourceKind::WorkloadSecret)) => None,

@@ -80,6 +80,15 @@ impl Envoy {
         }
     }
 
+    /// Opens a stream for a resource that Envoy already holds.
+    pub async fn reconnect(bed: &Bed, name: &str) -> Self {
+        let resumed = DiscoveryRequest {
+            version_info: "1".to_owned(),
+            ..request(&[name])
+        };
+        Self::open(bed, resumed).await
+    }
+
     pub async fn next(&mut self) -> Result<DiscoveryResponse, Status> {
         next(&mut self.answers).await
     }
@@ -150,6 +159,12 @@ fn certificate(secret: &Secret) -> (String, String) {
         ),
         other => panic!("{other:?}"),
     }
+}
+
+pub fn is_placeholder(response: &DiscoveryResponse) -> bool {
+    let (chain, _) = certificate(&secrets(response)[0]);
+    let chain = mintmark_identity::pem::parse_certificates(chain.as_bytes()).unwrap();
+    String::from_utf8_lossy(&chain[0]).contains(mintmark_runtime::placeholder::PLACEHOLDER_NAME)
 }
 
 /// Trust domains of a SPIFFE validator, with the number of their authorities.
@@ -549,4 +564,24 @@ async fn a_stream_that_starts_with_an_earlier_streams_nonce_is_served() {
     };
     let second = Envoy::open(&bed, resumed).await.next().await.unwrap();
     assert_eq!(second.resources, first.resources);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_agent_overwrites_a_certificate_only_after_a_server_confirms_its_cache() {
+    for has_entry in [true, false] {
+        let mut bed = Bed::new().await;
+        bed.start().await.stop().await;
+        bed.stop_server().await;
+        match has_entry {
+            true => bed.world.put_entry(entry("a", "/a")),
+            false => bed.world.remove_entry("a"),
+        };
+        let agent = bed.launch().await;
+        assert!(agent.state().position.is_some(), "the cache was loaded");
+        let mut envoy = Envoy::reconnect(&bed, "default").await;
+        assert!(silent(&mut envoy.answers).await);
+        bed.restart_server().await;
+        assert_eq!(is_placeholder(&envoy.next().await.unwrap()), !has_entry);
+        agent.stop().await;
+    }
 }
