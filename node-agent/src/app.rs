@@ -18,7 +18,10 @@ use mintmark_runtime::{
     task::Tasks,
     telemetry::LoggingError,
 };
-use tokio::sync::{oneshot, watch};
+use tokio::{
+    sync::{oneshot, watch},
+    time::Instant,
+};
 
 use self::open::open_files;
 use crate::{
@@ -37,6 +40,9 @@ mod open;
 mod process;
 
 pub use self::process::run_with_config_file;
+
+/// How long after a restart a denied agent keeps its sockets open. `mintmark export` reconnects within 5 s.
+const RECONNECT_WINDOW: Duration = Duration::from_secs(6);
 
 /// A failure to start the agent.
 #[derive(Debug, thiserror::Error)]
@@ -124,6 +130,8 @@ pub struct RunningAgent {
     failure: oneshot::Receiver<FatalAgentError>,
     probes: Option<String>,
     grace: Duration,
+    /// Set if the agent started with an identity, so that workloads may hold SVIDs from its previous run.
+    restarted_at: Option<Instant>,
     _lock: Box<dyn DiskLock>,
 }
 
@@ -159,6 +167,7 @@ impl Agent {
             "starting the node agent"
         );
         let opened = open_files(&host, &config)?;
+        let restarted_at = opened.identity.is_some().then(Instant::now);
         let (drain, watch) = mintmark_runtime::drain::drain();
         let (tasks, readiness) = (Tasks::new(), Readiness::new());
         let (core, pending_log_checks) =
@@ -179,6 +188,7 @@ impl Agent {
             failure,
             probes,
             grace: config.drain_grace,
+            restarted_at,
             _lock: lock,
         })
     }
@@ -365,6 +375,14 @@ where
     if let Err(error) = &ended {
         let error: &dyn std::error::Error = error;
         tracing::error!(error, "the agent is exiting");
+    }
+    // Workloads that have not reconnected yet would mistake the denial for an outage, and keep their SVIDs.
+    if let Some(restarted_at) = agent
+        .restarted_at
+        .filter(|_| agent.state().denial.is_some())
+    {
+        let _ =
+            tokio::time::timeout_at(restarted_at + RECONNECT_WINDOW, drain.wait_for_start()).await;
     }
     let own = agent.drain.clone();
     own.run_within_outer_drain(drain, agent.stop()).await;

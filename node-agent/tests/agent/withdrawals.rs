@@ -20,8 +20,8 @@ use tonic::{Code, Streaming};
 use crate::{
     broker,
     fake_server::FakeServer,
-    harness::{Bed, entry, next},
-    sds::{Envoy, request},
+    harness::{Bed, entry, next, within},
+    sds::{Envoy, is_placeholder, request},
     workload_api::foreign,
     workload_secrets::watch,
 };
@@ -256,4 +256,30 @@ async fn every_withdrawal_reaches_every_consumer_despite_a_silent_server() {
     for withdrawal in Withdrawal::ALL {
         check(withdrawal, OwnServer::Silent).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ban_of_a_stopped_agent_reaches_the_consumers_that_reconnect() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/apps/a"));
+    bed.start().await.stop().await;
+    bed.world.set_denies(Some("MM-1103"));
+    let (_trigger, drain) = mintmark_runtime::drain::drain();
+    let daemon = node_agent::run(
+        bed.host(),
+        bed.config.clone(),
+        &drain,
+        |_| {},
+        std::future::pending,
+    );
+    let consumers = async {
+        // The longest backoff of `mintmark export`.
+        sleep(Duration::from_secs(5)).await;
+        let mut envoy = Envoy::reconnect(&bed, "default").await;
+        assert!(is_placeholder(&envoy.next().await.unwrap()));
+        let refused = bed.first_x509().await.unwrap_err();
+        assert_eq!(refused.code(), Code::PermissionDenied);
+    };
+    let (ended, ()) = tokio::join!(within(Box::pin(daemon)), consumers);
+    assert_eq!(ended.unwrap_err().exit_code(), 77);
 }
