@@ -122,7 +122,7 @@ impl AccountNames {
                 }
             }
             _ => match seen.get(&(database, id)) {
-                Some(name) => found.add_unchecked(
+                Some(name) => found.add_unlisted(
                     format!("{scope}:{name}"),
                     format!("the user database no longer lists {name}; {advice}, or delete the entries that select this name"),
                 ),

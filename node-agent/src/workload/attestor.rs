@@ -3,13 +3,17 @@
 //! A selector that cannot be determined is reported with a reason, and is never guessed. An [`UnreadableSelector`] is a
 //! definite result, and does not match. [`UncheckedSelectors`] are no result at all: the process may still have them.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use mintmark_identity::selector::{Selector, Selectors};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
 use super::{control_groups::ControlGroups, path_lookup::Inode, procfs::ProcessIds};
+
+/// How long a process keeps the selectors of an account or container that is no longer listed. Without a limit, a
+/// process that survives the deletion would get renewals forever.
+pub const UNLISTED_CARRY_OVER_MAX: Duration = Duration::from_secs(3_600);
 
 /// Selectors that could not be checked, because a dependency failed or has not responded.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,6 +66,8 @@ pub struct AttestedProcess {
     pub unchecked: Vec<UncheckedSelectors>,
     /// The scopes whose selectors come from an earlier attestation, because they could not be checked now.
     pub carried_over: Vec<UncheckedSelectors>,
+    /// When a dependency first omitted the process's account or container, by scope.
+    pub unlisted_since: BTreeMap<String, Instant>,
     pub fingerprint: Option<Arc<ProcessFingerprint>>,
     /// Whether an attestor had not finished when this result was taken.
     pub is_provisional: bool,
@@ -86,6 +92,13 @@ impl AttestedProcess {
         });
     }
 
+    /// Records that a dependency responded without the account or container, which may be a deletion or an outage.
+    pub fn add_unlisted(&mut self, scope: impl Into<String>, reason: impl Into<String>) {
+        let scope = scope.into();
+        self.unlisted_since.insert(scope.clone(), Instant::now());
+        self.add_unchecked(scope, reason);
+    }
+
     /// Adds the findings of another attestor.
     pub fn merge(&mut self, other: Self) {
         self.uid_and_gid = other.uid_and_gid.or(self.uid_and_gid);
@@ -94,17 +107,29 @@ impl AttestedProcess {
         self.selectors.extend(other.selectors);
         self.unreadable.extend(other.unreadable);
         self.unchecked.extend(other.unchecked);
+        self.unlisted_since.extend(other.unlisted_since);
         self.is_provisional |= other.is_provisional;
     }
 
     /// Takes the unchecked selectors from an earlier attestation of the same process, unless the process has changed
-    /// its credentials, executable or cgroups since.
+    /// its credentials, executable or cgroups since, or has been unlisted for [`UNLISTED_CARRY_OVER_MAX`].
     pub fn carry_over(&mut self, earlier: &Self) {
         if self.unchecked.is_empty() || self.fingerprint != earlier.fingerprint {
             return;
         }
         self.pod = self.pod.take().or_else(|| earlier.pod.clone());
         for gap in std::mem::take(&mut self.unchecked) {
+            // Only another omission ends the carry-over. An outage neither ends it nor restarts the time.
+            let first = earlier.unlisted_since.get(&gap.scope);
+            let has_expired = self.unlisted_since.contains_key(&gap.scope)
+                && first.is_some_and(|since| since.elapsed() >= UNLISTED_CARRY_OVER_MAX);
+            let unlisted = earlier.unlisted_since.clone().into_iter();
+            self.unlisted_since
+                .extend(unlisted.filter(|(scope, _)| gap.covers(scope)));
+            if has_expired {
+                self.unchecked.push(gap);
+                continue;
+            }
             let known = earlier.selectors.iter();
             self.selectors
                 .extend(known.filter(|one| gap.covers(one.as_str())).cloned());

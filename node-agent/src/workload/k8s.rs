@@ -179,7 +179,7 @@ impl WorkloadAttestor for K8sAttestor {
             Err(MissingReason::Unlisted) => {
                 let (name, id) = (self.kubelet.name(), &place.container);
                 // A kubelet that has just restarted returns an incomplete list.
-                attested.add_unchecked(
+                attested.add_unlisted(
                     SELECTOR_KIND,
                     format!("{name} does not list container {id} (it may still be starting)"),
                 );

@@ -106,6 +106,10 @@ async fn a_user_name_outlasts_an_outage_unless_the_process_changes() {
         let new = attestors.attest_peer(&peer).await.unwrap();
         let scopes: Vec<&str> = new.unchecked.iter().map(|gap| gap.scope.as_str()).collect();
         assert_eq!(scopes, [scope, "unix:path", "unix:sha256"]);
+        assert_eq!(
+            new.unlisted_since.contains_key(scope),
+            matches!(state, Database::Empty)
+        );
         assert!(keeps_name().await);
     }
     let hanging = node.database.lock().await;

@@ -6,10 +6,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
+use crate::workload::attestor::UNLISTED_CARRY_OVER_MAX;
 
 const UNIT: &str = "systemd:id:web.service";
 /// How long a failing request takes: refused at once, or timed out.
 const OUTAGES: [Duration; 2] = [Duration::ZERO, Duration::from_secs(4)];
+/// A response that omits the process.
+const UNLISTED: &str = "";
 const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default)]
@@ -46,6 +49,7 @@ impl WorkloadAttestor for Systemd {
         sleep(delay).await;
         let mut found = AttestedProcess::default();
         match unit {
+            Some(UNLISTED) => found.add_unlisted("systemd", "the unit is not listed"),
             Some(unit) => found.add("systemd", "id", unit),
             None => found.add_unchecked("systemd", "the bus is down"),
         }
@@ -172,4 +176,40 @@ async fn a_slow_response_that_does_not_match_still_withdraws_the_identity() {
     scene.renew(120);
     assert_eq!(next(&mut stream).await.unwrap().0, ["a-100", "app-120"]);
     assert_eq!(next(&mut stream).await.unwrap().0, ["app-120"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn kept_selectors_expire_only_if_the_process_stays_unlisted() {
+    for delay in OUTAGES {
+        let (scene, systemd) = scene();
+        issue(&scene, "a", &[UNIT], 100);
+        let mut stream = scene.stream().await;
+        next(&mut stream).await.unwrap();
+        let responses = [
+            Some(UNLISTED),
+            Some("web.service"),
+            Some(UNLISTED),
+            None,
+            None,
+        ];
+        for (from, response) in (101..).zip(responses) {
+            *systemd.response.lock() = (delay, response);
+            issue(&scene, "a", &[UNIT], from);
+            assert_eq!(next(&mut stream).await.unwrap().0[0], format!("a-{from}"));
+            assert!(
+                timeout(UNLISTED_CARRY_OVER_MAX, stream.next())
+                    .await
+                    .is_err()
+            );
+        }
+        *systemd.response.lock() = (delay, Some(UNLISTED));
+        issue(&scene, "a", &[UNIT], 120);
+        if !delay.is_zero() {
+            // A push does not wait for a slow attestor.
+            next(&mut stream).await.unwrap();
+        }
+        let end = next(&mut stream).await.unwrap_err();
+        assert_eq!(end.code(), Code::Unavailable);
+        assert!(end.message().contains("not listed"), "{end}");
+    }
 }

@@ -257,6 +257,7 @@ async fn a_call_waits_half_a_minute_at_most_and_an_explanation_does_not_wait() {
         .await
         .unwrap();
     assert!(explained.unchecked[0].reason.contains("does not list"));
+    assert!(explained.unlisted_since.contains_key("k8s"));
     assert!(begun.elapsed() < Duration::from_millis(100));
     assert!(node.refusal(PID).await.contains("does not list"));
     let waited = begun.elapsed();
