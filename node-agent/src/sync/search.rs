@@ -33,6 +33,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_ROUND_TRIPS: u32 = 8;
 /// How long the remaining servers have to contradict a refusal.
 const CONTRADICTION_TIMEOUT: Duration = Duration::from_millis(300);
+/// The same, while only one of several servers has refused. It allows for connecting at a round-trip time of 300 ms.
+const SECOND_OPINION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How late a heartbeat may be before its server counts as silent.
 const HEARTBEAT_GRACE: Duration = Duration::from_millis(500);
 
@@ -186,6 +188,7 @@ impl UpdateStream {
         from: &Address,
         deferred: &mut BTreeMap<Address, Instant>,
     ) -> ProbeOutcome {
+        let has_second_opinion = servers.iter().filter(|one| *one != from).count() > 1;
         let mut probes = FuturesUnordered::new();
         let (mut delay, mut all_started_at) = (Duration::ZERO, Instant::now());
         for address in servers {
@@ -213,7 +216,11 @@ impl UpdateStream {
                 Some(denied @ ProbeOutcome::Denied(_)) => {
                     outcome = denied;
                     let asked_at = all_started_at.max(Instant::now());
-                    deadline = deadline.or(Some(asked_at + CONTRADICTION_TIMEOUT));
+                    deadline = Some(match deadline {
+                        None if has_second_opinion => asked_at + SECOND_OPINION_TIMEOUT,
+                        None => asked_at + CONTRADICTION_TIMEOUT,
+                        Some(earlier) => earlier.min(asked_at + CONTRADICTION_TIMEOUT),
+                    });
                 }
                 Some(ProbeOutcome::Overloaded(address, until)) => {
                     deferred.insert(address, until);

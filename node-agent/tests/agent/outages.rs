@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use crate::{
     fake_server::FakeServer,
-    harness::{Bed, entry, ids, next, silent, wait_state},
+    harness::{Bed, entry, ids, next, silent, tick, wait_state, within},
     sds::{Envoy, request},
     workload_secrets::watch,
 };
@@ -116,10 +116,20 @@ async fn heartbeats_keep_an_agent_in_place_and_one_wrong_server_cannot_ban_it() 
     agent.reload(&bed.config, &bed.config);
     sleep(Duration::from_secs(8)).await;
     assert_eq!(wrong.denials.load(Ordering::SeqCst), 0);
+    healthy.set_silent(true);
     bed.world.set_stale(true);
     bed.world.put_entry(entry("a", "/a"));
+    within(async {
+        while wrong.denials.load(Ordering::SeqCst) == 0 {
+            tick().await;
+        }
+    })
+    .await;
+    // The healthy server needs four round trips on a slow link.
+    sleep(Duration::from_millis(1_200)).await;
+    assert_eq!(agent.state().denial, None);
+    healthy.set_silent(false);
     wait_state(&agent, |state| state.svids.len() == 1).await;
-    assert!(wrong.denials.load(Ordering::SeqCst) > 0);
 }
 
 #[tokio::test(start_paused = true)]
