@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 use crate::{
     fake_server::FakeServer,
     harness::{Bed, entry, ids, next, silent, tick, wait_state, within},
-    sds::{Envoy, request},
+    sds::{Envoy, is_placeholder, request},
     workload_secrets::watch,
 };
 
@@ -44,6 +44,25 @@ async fn an_expired_svid_never_yields_a_partial_set_and_returns_soon_after_the_s
     assert_eq!(ids(&next(&mut open).await.unwrap()), ["/a", "/b"]);
     envoy.next().await.unwrap();
     assert!(recovered_at.elapsed() < RECOVERY_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_entry_that_was_never_issued_holds_back_only_new_requests_for_the_whole_set() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/a"));
+    let agent = bed.start().await;
+    let mut open = bed.x509().await.unwrap();
+    next(&mut open).await.unwrap();
+    stop_issuing(&bed, "*");
+    bed.world.put_entry(entry("b", "/b"));
+    wait_state(&agent, |state| state.entries.len() == 2).await;
+    let mut envoy = Envoy::reconnect(&bed, "default").await;
+    assert!(!is_placeholder(&envoy.next().await.unwrap()));
+    assert_eq!(
+        bed.first_x509().await.unwrap_err().code(),
+        Code::Unavailable
+    );
+    assert!(silent(&mut open).await);
 }
 
 #[tokio::test(start_paused = true)]
