@@ -6,14 +6,16 @@ use axum::routing::post;
 use axum::{Json, Router};
 use mintmark_attestation::k8s_psat::objects::TOKEN_REVIEWS_PATH;
 use mintmark_attestation::k8s_psat::settings::ClusterSettings;
+use mintmark_identity::bundle::{Bundle, BundleCertificate};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::VerifiedCsr;
+use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{SVID_BACKDATE, Validity};
 use mintmark_k8s::KubernetesAccess;
 use mintmark_k8s::testing::FakeKubernetesApi;
 use mintmark_kubernetes::testing::TestCluster;
 use mintmark_proto::istio::auth::IstioCertificateRequest;
-use mintmark_proto::mintmark::raft::v1::{ReplaceAuthorities, command};
+use mintmark_proto::mintmark::raft::v1::{PutFederation, ReplaceAuthorities, command};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use prost_types::value::Kind;
 use rustls::RootCertStore;
@@ -383,6 +385,50 @@ async fn replacing_the_root_never_breaks_proxies_that_renew_at_half_life() {
         (true, 1),
         "the replacement did not end"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_request_after_a_ban_or_a_deleted_entry_is_refused() {
+    let mesh = TestMesh::new().await;
+    let node = json!({"metadata": {"uid": "node1-uid"}});
+    mesh.cluster.objects.delete("/api/v1/nodes/node1");
+    mesh.cluster.objects.put("/api/v1/nodes/node1", node);
+    mesh.fetch(ZTUNNEL_1, WEB, DAY).await;
+    mesh.cluster.ban_node("node1-uid").await;
+    for proxy in [ZTUNNEL_1, SIDECAR] {
+        assert_contains(&mesh.refusal(proxy, WEB).await, "no entry assigns");
+    }
+    mesh.fetch(ZTUNNEL_2, DB, DAY).await;
+    mesh.cluster.delete("db").await;
+    assert_contains(&mesh.refusal(ZTUNNEL_2, DB).await, "no entry assigns");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_response_after_a_revocation_omits_the_root() {
+    let mesh = TestMesh::new().await;
+    let (old, issued_at) = (mesh.fetch(ZTUNNEL_1, WEB, 120).await, mesh.now());
+    assert!(old.accepts(&old, issued_at));
+    mesh.cluster.revoke_active_authority().await;
+    let new = mesh.fetch(ZTUNNEL_2, DB, DAY).await;
+    assert!(new.accepts(&new, mesh.now()) && !new.accepts(&old, issued_at));
+}
+
+#[tokio::test(start_paused = true)]
+async fn proxies_get_no_federated_root_that_would_have_to_be_withdrawn() {
+    let mesh = TestMesh::new().await;
+    let mut root = rcgen::CertificateParams::default();
+    root.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let root = root.self_signed(&rcgen::KeyPair::generate().unwrap());
+    let mut partner = Bundle::empty(TrustDomain::parse("partner.test").unwrap());
+    partner.x509 = vec![BundleCertificate::parse(root.unwrap().der()).unwrap()];
+    let put = PutFederation {
+        trust_domain: partner.trust_domain.to_string(),
+        bundle: partner.to_document(),
+        ..PutFederation::default()
+    };
+    let server = &mesh.cluster.server;
+    server.apply(command::Body::PutFederation(put)).await;
+    assert_eq!(mesh.fetch(ZTUNNEL_1, WEB, DAY).await.roots.len(), 1);
 }
 
 #[test]

@@ -1,14 +1,19 @@
 //! A server and a small Kubernetes API, for tests.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::time::Duration;
+
 use mintmark_k8s::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_k8s::{KubernetesAccess, KubernetesClient};
-use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat, command};
-use mintmark_proto::mintmark::state::v1::{Entry, Selector};
+use mintmark_proto::mintmark::raft::v1::{
+    AttestNode, BanAgent, CreateEntries, DeleteEntries, RaiseFormat, ReplaceAuthorities,
+    RevokeAuthority, TaintAuthority, actor, command,
+};
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, Entry, Selector};
 use mintmark_runtime::job_failures::JobFailures;
 use mintmark_runtime::testing::MemoryHost;
-use mintmark_signer::testing::{START_TIME, TestSigner};
-use mintmark_state::{FORMAT_NEWEST, FORMAT_RELEASE_0_3};
+use mintmark_signer::testing::{START_TIME, TestSigner, new_csr};
+use mintmark_state::{FORMAT_NEWEST, FORMAT_RELEASE_0_3, ScheduledPod};
 use serde_json::{Value, json};
 
 use crate::Watcher;
@@ -65,7 +70,7 @@ impl TestCluster {
             let message = event.get("message")?.as_str()?;
             is_about.then(|| message.to_owned())
         });
-        let limit = std::time::Duration::from_secs(100);
+        let limit = Duration::from_secs(100);
         tokio::time::timeout(limit, message).await.unwrap()
     }
 
@@ -73,6 +78,86 @@ impl TestCluster {
     pub async fn name_nodes(&self) {
         let parent = "/spire/server";
         self.create("nodes", parent, "/nodes", &["k8s_psat:cluster:prod"])
+            .await;
+    }
+
+    /// Attests and bans the agent of a node in the cluster `prod`. Returns its ID.
+    pub async fn ban_node(&self, node_uid: &str) -> String {
+        let agent = format!("spiffe://example.org/spire/agent/k8s_psat/prod/{node_uid}");
+        let attest = command::Body::AttestNode(AttestNode {
+            agent_id: agent.clone(),
+            attestation_type: "k8s_psat".to_owned(),
+            csr_spki_sha256: vec![1; 32],
+            can_reattest: true,
+            evidence_sha256: vec![2; 32],
+            ..AttestNode::default()
+        });
+        let attested = self.server.propose(actor::Kind::Nobody, attest).await;
+        assert!(attested.node.is_some(), "{}", attested.detail);
+        let agent_id = agent.clone();
+        self.server
+            .apply(command::Body::BanAgent(BanAgent { agent_id }))
+            .await;
+        agent
+    }
+
+    /// Replaces the active X.509 authority and revokes it, without waiting for its SVIDs to expire.
+    pub async fn revoke_active_authority(&self) {
+        let server = &self.server;
+        let active = || {
+            server.consensus.read(|state| {
+                state
+                    .active_authority(AuthorityKind::X509)
+                    .unwrap()
+                    .id
+                    .clone()
+            })
+        };
+        let authority_id = active();
+        // An authority without a valid SVID would be retired at once.
+        self.issue_unrelated_svid().await;
+        let replace = ReplaceAuthorities {
+            kinds: vec![AuthorityKind::X509.into()],
+            keep_old: true,
+            ..ReplaceAuthorities::default()
+        };
+        server
+            .apply(command::Body::ReplaceAuthorities(replace))
+            .await;
+        let replaced = async {
+            while active() == authority_id {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(900), replaced)
+            .await
+            .unwrap();
+        let taint = TaintAuthority {
+            authority_id: authority_id.clone(),
+            spread_seconds: 0,
+        };
+        server.apply(command::Body::TaintAuthority(taint)).await;
+        let revoke = RevokeAuthority { authority_id };
+        server.apply(command::Body::RevokeAuthority(revoke)).await;
+    }
+
+    async fn issue_unrelated_svid(&self) {
+        let (agent, selector) = ("/spire/agent/k8s_psat/prod/other", "k8s:ns:other");
+        self.create("other", agent, "/other", &[selector]).await;
+        let pod = ScheduledPod {
+            selectors: [mintmark_identity::selector::Selector::parse(selector).unwrap()].into(),
+            agent_id: format!("spiffe://example.org{agent}").parse().unwrap(),
+            node_selectors: [].into(),
+        };
+        let issuer = &self.server.signer.issuer;
+        let issued = issuer.issue_pod_svid(pod, Duration::from_secs(86_400), new_csr());
+        issued.await.unwrap();
+    }
+
+    pub async fn delete(&self, id: &str) {
+        let ids = vec![id.to_owned()];
+        self.server
+            .apply(command::Body::DeleteEntries(DeleteEntries { ids }))
             .await;
     }
 

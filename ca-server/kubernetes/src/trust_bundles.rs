@@ -249,6 +249,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_revoked_authority_leaves_the_published_bundle() {
+        let cluster = TestCluster::new().await;
+        let publisher = publisher(&cluster, "example.org/spiffe".parse().unwrap());
+        let tasks = &cluster.server.tasks;
+        tasks.spawn("trust bundles", async move { publisher.run().await });
+        let published = async || {
+            tokio::time::sleep(2 * CHECK_INTERVAL).await;
+            let object = cluster
+                .objects
+                .get(&format!("{PATH}/example.org:spiffe:bundle"))
+                .unwrap();
+            let roots = object.pointer("/spec/trustBundle").unwrap();
+            roots.as_str().unwrap().to_owned()
+        };
+        let revoked = published().await;
+        cluster.revoke_active_authority().await;
+        assert!(!published().await.contains(&revoked));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_rejected_bundle_does_not_stop_other_writes_and_deletions() {
         let cluster = TestCluster::new().await;
         let signer: SignerName = "example.org/spiffe".parse().unwrap();

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use mintmark_identity::pem;
-use mintmark_proto::mintmark::raft::v1::{AttestNode, BanAgent, actor, command};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
 use serde_json::{Value, json};
 
@@ -43,6 +42,16 @@ async fn answer(cluster: &TestCluster) -> Value {
     tokio::time::timeout(Duration::from_secs(90), waiting)
         .await
         .unwrap()
+}
+
+/// Submits a new request, and returns the certificate chain if one is issued.
+async fn request_chain(cluster: &TestCluster) -> Option<Value> {
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    cluster.objects.delete(REQUEST_PATH);
+    cluster.objects.put(REQUEST_PATH, certificate_request(&key));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let request = cluster.objects.get(REQUEST_PATH).unwrap();
+    request.pointer("/status/certificateChain").cloned()
 }
 
 const ALL: &str = request::REQUESTS_PATH;
@@ -131,20 +140,7 @@ async fn a_pod_is_told_that_the_agent_of_its_node_is_banned() {
     cluster
         .create("web", "/nodes", "/web", &["k8s:sa:web"])
         .await;
-    let agent = "spiffe://example.org/spire/agent/k8s_psat/prod/node-uid";
-    let attest = command::Body::AttestNode(AttestNode {
-        agent_id: agent.to_owned(),
-        attestation_type: "k8s_psat".to_owned(),
-        csr_spki_sha256: vec![1; 32],
-        can_reattest: true,
-        evidence_sha256: vec![2; 32],
-        ..AttestNode::default()
-    });
-    let attested = cluster.server.propose(actor::Kind::Nobody, attest).await;
-    assert!(attested.node.is_some(), "{}", attested.detail);
-    let agent_id = agent.to_owned();
-    let ban = command::Body::BanAgent(BanAgent { agent_id });
-    cluster.server.apply(ban).await;
+    let agent = cluster.ban_node("node-uid").await;
 
     cluster.objects.put(POD_PATH, pod());
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
@@ -156,7 +152,8 @@ async fn a_pod_is_told_that_the_agent_of_its_node_is_banned() {
     assert_eq!(event["reason"], "NoPodCertificate");
     let message = event["message"].as_str().unwrap();
     assert!(message.contains("is banned"), "{message}");
-    assert!(message.contains(agent), "{message}");
+    assert!(message.contains(&agent), "{message}");
+    assert_eq!(request_chain(&cluster).await, None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,4 +191,19 @@ async fn a_request_that_does_not_fit_its_pod_gets_nothing() {
         assert!(request.get("status").is_none(), "{field}");
         cluster.objects.delete(REQUEST_PATH);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_can_renew_after_a_revocation_but_not_after_its_entry_is_deleted() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster
+        .create("web", "/nodes", "/web", &["k8s:sa:web"])
+        .await;
+    cluster.objects.put(POD_PATH, pod());
+    assert!(request_chain(&cluster).await.is_some());
+    cluster.revoke_active_authority().await;
+    assert!(request_chain(&cluster).await.is_some());
+    cluster.delete("web").await;
+    assert_eq!(request_chain(&cluster).await, None);
 }
