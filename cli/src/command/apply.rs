@@ -31,7 +31,8 @@ use mintmark_client::notice::print_note;
 use mintmark_proto::mintmark::signin::v1::WhoAmIRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 
-use self::plan::{Plan, Target};
+use self::plan::{Change, Kind, Plan, Status, Target};
+use super::withdrawal::{Withdrawn, print_delays};
 
 /// Flags that select the desired configuration.
 #[derive(Debug, Args)]
@@ -102,6 +103,16 @@ pub async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Failure> {
     }
     Box::pin(execute::execute(&mut plan.changes, &target)).await;
     report::print(&plan, false, &context)?;
+    for (kind, withdrawn) in [
+        (Kind::Entries, Withdrawn::Entry),
+        (Kind::Federations, Withdrawn::Federation),
+    ] {
+        let is_deleted =
+            |one: &Change| one.kind == kind && one.is_deletion() && one.status == Status::Applied;
+        if plan.changes.iter().any(is_deleted) {
+            Box::pin(print_delays(withdrawn, target.channel.clone(), &context)).await;
+        }
+    }
     report::outcome(&plan)
 }
 

@@ -248,7 +248,7 @@ pub async fn run(mut command: EntryCommand, context: &Context) -> Result<(), Fai
             context.output.print_records(records, "entries")
         }
         EntryCommand::Update(args) => update(&mut client, args, context).await,
-        EntryCommand::Apply(args) => apply::run(&mut client, &args, context).await,
+        EntryCommand::Apply(args) => apply::run(&mut client, channel, &args, context).await,
         EntryCommand::Diff(wanted) => apply::diff(&mut client, &wanted, context).await,
         EntryCommand::Export(filter) => {
             let entries = filter.list(&channel).await?;

@@ -137,12 +137,12 @@ impl Cluster {
     }
 
     /// Signs in with an API key as the context `ci`, and returns the key's selector.
-    fn sign_in(&self) -> String {
+    fn sign_in(&self, role: &str) -> String {
         let key = self.json(0, "key create ci --ttl 1d --write ci.key");
         let selector = key["selector"].as_str().unwrap().to_owned();
         self.write(
             "ci.yaml",
-            format!("owner: platform\ngrants:\n- {{who: [\"{selector}\"], role: admin}}\n"),
+            format!("owner: platform\ngrants:\n- {{who: [\"{selector}\"], role: {role}}}\n"),
         );
         self.run(0, "apply -f ci.yaml");
         let invitation = self.json(0, "context invite --name ci");
@@ -418,9 +418,29 @@ fn a_rejected_change_is_reported_and_postpones_deletions() {
 }
 
 #[test]
+fn pruning_warns_that_pods_keep_their_certificates() {
+    let cluster = Cluster::start();
+    // A tenant cannot look up whether any pod has a certificate, and so always gets the note.
+    cluster.sign_in("tenant, scope: /acme");
+    let entries = |names: &[&str]| {
+        let lines: String = names.iter().map(|name| entry(name, "")).collect();
+        lines.replace("example.org/", "example.org/acme/")
+    };
+    let warns = |command: &str, file: String| {
+        cluster.write("a.yaml", file);
+        let (_, err) = cluster.run(0, &format!("{command} -f a.yaml --prune --context ci"));
+        err.contains("cannot be notified")
+    };
+    let owned = |names: &[&str]| format!("owner: acme\nentries:\n{}", entries(names));
+    assert!(!warns("apply", owned(&["a", "b", "c"])));
+    assert!(warns("apply", owned(&["a", "b"])));
+    assert!(warns("entry apply", entries(&["a"])));
+}
+
+#[test]
 fn an_operator_cannot_prune_their_own_admin_grant() {
     let cluster = Cluster::start();
-    let selector = cluster.sign_in();
+    let selector = cluster.sign_in("admin");
     cluster.write(
         "a.yaml",
         format!("owner: platform\nentries:\n{}", entry("web", "")),
@@ -433,7 +453,7 @@ fn an_operator_cannot_prune_their_own_admin_grant() {
 #[test]
 fn a_second_run_opens_no_second_approval_request() {
     let cluster = Cluster::start();
-    cluster.sign_in();
+    cluster.sign_in("admin");
     cluster.write_everything();
     cluster.write(
         "config/ops.yaml",
@@ -484,7 +504,7 @@ fn a_secret_is_not_shared_with_an_entry_whose_update_failed() {
     let policy = "policy: |\n  package mintmark\n  deny contains \"no\" if \"unix:uid:2\" in input.entry.selectors\n";
     cluster.write("a.yaml", format!("{policy}entries:\n{}", entry("web", "")));
     cluster.run(0, "apply -f a.yaml");
-    cluster.sign_in();
+    cluster.sign_in("admin");
     let edited = entry("web", "").replace("uid:1", "uid:2");
     let secrets = "secrets: [{name: db, allow: [\"spiffe://example.org/web\"]}]";
     cluster.write("a.yaml", format!("{secrets}\nentries:\n{edited}"));
@@ -537,7 +557,7 @@ fn a_dry_run_warns_and_refuses_as_the_real_run_does() {
     let cluster = Cluster::start();
     cluster.write_everything();
     cluster.run(0, "apply -f config");
-    cluster.sign_in();
+    cluster.sign_in("admin");
     let files = [
         entry("long", ", x509_svid_ttl: 100h"),
         entry("partner", ", federates_with: [partner.tset]"),
@@ -618,7 +638,7 @@ fn a_dry_run_warns_and_refuses_as_the_real_run_does() {
 fn a_dry_run_refuses_every_kind_of_change_that_the_real_run_refuses() {
     let cluster = Cluster::start();
     cluster.write_everything();
-    cluster.sign_in();
+    cluster.sign_in("admin");
     let deny_all = "package mintmark\ndeny contains \"frozen\" if true\n";
     cluster.write("frozen.rego", deny_all);
     cluster.run(0, "policy set frozen.rego");
@@ -651,7 +671,7 @@ fn a_dry_run_refuses_every_kind_of_change_that_the_real_run_refuses() {
 fn in_a_dry_run_the_policy_sees_the_entries_of_the_same_run() {
     let cluster = Cluster::start();
     cluster.write_everything();
-    cluster.sign_in();
+    cluster.sign_in("admin");
     let rule = r#"input.action == "secret.allow"; endswith(input.entry.spiffe_id, "/lab")"#;
     cluster.write(
         "lab.rego",
@@ -682,7 +702,7 @@ fn a_dry_run_checks_an_entry_under_an_issuer_of_the_same_run() {
 #[test]
 fn a_request_that_cannot_succeed_is_flagged_when_it_is_opened_and_shown() {
     let cluster = Cluster::start();
-    cluster.sign_in();
+    cluster.sign_in("admin");
     cluster.write(
         "entries.yaml",
         format!("entries:\n{}", entry("web", ", id: web")),
@@ -750,7 +770,7 @@ fn a_request_that_cannot_succeed_is_flagged_when_it_is_opened_and_shown() {
 #[test]
 fn every_request_that_the_cluster_would_refuse_is_flagged_in_the_list() {
     let cluster = Cluster::start();
-    cluster.sign_in();
+    cluster.sign_in("admin");
     cluster.run(0, "governance approvals --require 1");
     for number in 0..6 {
         let reserved = entry(&format!("mintmark/operator/x{number}"), ", admin: true");

@@ -27,6 +27,7 @@ use super::document::EntryDocument;
 use super::warnings::{Outlook, print_warnings, print_warnings_with};
 use super::{advice, changes, document, dry_run, requests, safeguards};
 use crate::command::apply::files::{EXTENSIONS, has_extension};
+use crate::command::withdrawal::{Withdrawn, print_delays};
 
 /// Maximum number of IDs in the suggested delete command.
 const NAMED_MAX: usize = 10;
@@ -90,6 +91,7 @@ pub type FieldChanges = Vec<(&'static str, String, String)>;
 
 pub async fn run(
     client: &mut EntryClient<Channel>,
+    channel: Channel,
     args: &ApplyArgs,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -108,6 +110,9 @@ pub async fn run(
     let (applied, failure) = make(client, changes, context).await?;
     applied.print(context)?;
     print_warnings(&applied.changed(), context).await;
+    if !applied.deleted.is_empty() {
+        Box::pin(print_delays(Withdrawn::Entry, channel, context)).await;
+    }
     failure.map_or(Ok(()), Err)
 }
 
