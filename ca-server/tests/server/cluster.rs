@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use ca_server::RunningServer;
 use ca_server::config::RawJoin;
-use mintmark_proto::mintmark::agent::v1::{IssueX509Request, issue_x509_request, server_message};
+use mintmark_proto::mintmark::agent::v1::{
+    IssueX509Request, ServerMessage, issue_x509_request, server_message,
+};
 use mintmark_proto::mintmark::cluster::v1::{
-    CreateServerTokenRequest, CreateServerTokenResponse, GetStatusRequest, Status,
+    CreateServerTokenRequest, CreateServerTokenResponse, GetStatusRequest, RemoveServerRequest,
+    Status,
 };
 use tokio_stream::StreamExt as _;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -363,6 +366,11 @@ async fn a_server_without_a_quorum_is_not_ready_until_one_answers_again() {
 
 /// The messages of an agent's push stream, from its beginning on.
 async fn push(agent: &Agent) -> impl tokio_stream::Stream<Item = server_message::Body> + Unpin {
+    let stream = open_push_stream(agent).await;
+    stream.map(|message| message.unwrap().body.unwrap())
+}
+
+async fn open_push_stream(agent: &Agent) -> tonic::Streaming<ServerMessage> {
     use mintmark_proto::mintmark::agent::v1::{AgentMessage, agent_message};
     let begin = AgentMessage {
         body: Some(agent_message::Body::Begin(agent_message::Begin {
@@ -373,8 +381,36 @@ async fn push(agent: &Agent) -> impl tokio_stream::Stream<Item = server_message:
     };
     // The agent's half of the stream stays open.
     let messages = tokio_stream::once(begin).chain(tokio_stream::pending());
-    let stream = agent.push().sync(messages).await.unwrap().into_inner();
-    stream.map(|message| message.unwrap().body.unwrap())
+    agent.push().sync(messages).await.unwrap().into_inner()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_server_ends_the_streams_of_its_agents() {
+    let mut first_home = Home::new();
+    let first = first_home.ready().await;
+    let (_second_home, mut second) = join(&first, "second").await;
+    voters(&first, 2).await;
+    let agent = Agent::new(&second).await;
+    let mut stream = open_push_stream(&agent).await;
+    stream.message().await.unwrap();
+    let request = RemoveServerRequest {
+        node_id: second.consensus().node_id(),
+        ..Default::default()
+    };
+    cluster(&first).remove_server(request).await.unwrap();
+    let stopped = async move {
+        let error = second.wait_for_failure().await;
+        assert!(error.to_string().contains("MM-1014"), "{error}");
+        // The stream must end long before this grace period does.
+        second.shutdown(PATIENCE * 2).await;
+    };
+    let ended = async move {
+        while let Ok(Some(_)) = stream.message().await {}
+        drop((stream, agent));
+    };
+    let both = Box::pin(async { tokio::join!(stopped, ended) });
+    tokio::time::timeout(PATIENCE, both).await.unwrap();
+    stop(first).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
