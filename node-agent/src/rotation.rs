@@ -35,7 +35,7 @@ use crate::{
     csr::KeyWithCsr,
     issuer::{IssueError, IssuedChain, SvidIssuer, X509Request},
     metrics::Metrics,
-    server_client::OUTAGE_RETRY_MAX,
+    server_client::outage_retry_delay,
     verify::{self, VerifiedChain},
 };
 
@@ -153,7 +153,7 @@ impl SvidRotation {
         for (id, has_stream) in self.cache.take_request_changes() {
             self.cache.with_progress(|progress| {
                 if let Some(attempt) = progress.attempts.get_mut(&id).filter(|_| has_stream) {
-                    shorten_backoff(attempt);
+                    shorten_backoff(attempt, draw_u64(self.host.entropy.as_ref()));
                 }
             });
             planner.note_use(id, has_stream);
@@ -486,6 +486,8 @@ impl SvidRotation {
             return;
         }
         let requested = self.cache.requested_entries();
+        // Shared, so that the frequent retries stay in one request.
+        let batch_jitter_seed = draw_u64(self.host.entropy.as_ref());
         let mut problems: BTreeMap<String, usize> = BTreeMap::new();
         self.metrics
             .issue_failures
@@ -526,7 +528,7 @@ impl SvidRotation {
                     tonic::Code::ResourceExhausted | tonic::Code::DataLoss
                 );
                 if requested.contains(&id) && !is_costly {
-                    shorten_backoff(&mut attempt);
+                    shorten_backoff(&mut attempt, batch_jitter_seed);
                 }
                 progress.attempts.insert(id, attempt);
             }
@@ -573,9 +575,11 @@ impl FailedSvid {
 }
 
 /// Retries sooner for a workload that is waiting without an SVID, since servers do not announce every recovery.
-fn shorten_backoff(attempt: &mut FailedIssuance) {
+fn shorten_backoff(attempt: &mut FailedIssuance, jitter_seed: u64) {
     if attempt.is_temporary && !attempt.is_renewal {
-        let latest = attempt.failed_at.saturating_add(OUTAGE_RETRY_MAX);
+        let latest = attempt
+            .failed_at
+            .saturating_add(outage_retry_delay(jitter_seed));
         attempt.retry_at = attempt.retry_at.min(latest);
     }
 }

@@ -12,6 +12,7 @@ use mintmark_proto::mintmark::agent::v1::agent_client::AgentClient;
 use mintmark_runtime::grpc::status::{describe_with_causes, is_unknown_authority};
 use mintmark_runtime::{
     Host,
+    backoff::Backoff,
     grpc::{ChannelOptions, DialTarget, create_channel},
     network::Address,
     task::periodic::LoopWaker,
@@ -414,6 +415,11 @@ impl ServerClient {
             }
         }
     }
+}
+
+/// Returns 50 to 100% of [`OUTAGE_RETRY_MAX`], so that agents that failed together do not retry together.
+pub(crate) fn outage_retry_delay(jitter_seed: u64) -> Duration {
+    Backoff::new(OUTAGE_RETRY_MAX, OUTAGE_RETRY_MAX).next_delay(jitter_seed)
 }
 
 fn channel_options() -> ChannelOptions {

@@ -6,19 +6,19 @@
 
 use std::time::Duration;
 
-use mintmark_identity::{entry::EntryId, secret::SecretBytes};
+use mintmark_identity::{entropy::draw_u64, entry::EntryId, secret::SecretBytes};
 use mintmark_proto::mintmark::secrets::v1::{
     FetchSecretRequest, SecretVersion, WatchSecretRequest, WatchSecretResponse,
     secrets_client::SecretsClient,
     workload_secrets_server::{WorkloadSecrets, WorkloadSecretsServer},
 };
-use mintmark_runtime::request_id::RequestId;
+use mintmark_runtime::{Host, request_id::RequestId};
 use tonic::{Code, Request, Response, Status, service::interceptor::InterceptedService};
 
 use crate::{
     code, grpc_status,
     local_api::{AttestedCaller, LocalApiState, MessageStream},
-    server_client::{OUTAGE_RETRY_MAX, ServerClient},
+    server_client::{ServerClient, outage_retry_delay},
     workload_api::check_workload_api_header,
 };
 
@@ -173,9 +173,9 @@ fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
 
 /// Returns the delay before the next poll, which is urgent while a first value or a possible withdrawal awaits the
 /// servers' response. A failure alone does not shorten it, since that would multiply the load on struggling servers.
-pub(crate) const fn poll_interval(is_urgent: bool) -> Duration {
+pub(crate) fn poll_interval(host: &Host, is_urgent: bool) -> Duration {
     match is_urgent {
-        true => OUTAGE_RETRY_MAX,
+        true => outage_retry_delay(draw_u64(host.entropy.as_ref())),
         false => SECRET_POLL_INTERVAL,
     }
 }
@@ -232,7 +232,8 @@ impl WorkloadSecrets for WorkloadSecretsService {
                     yield WatchSecretResponse { value: secret.value.expose().to_vec() };
                 }
                 let lost = fetcher.wait_for_lost_entry(&mut caller, &entries);
-                tokio::time::timeout(poll_interval(is_urgent), lost).await.unwrap_or(Ok(()))?;
+                let interval = poll_interval(&fetcher.local_api.host, is_urgent);
+                tokio::time::timeout(interval, lost).await.unwrap_or(Ok(()))?;
                 entries = fetcher.current_entry_ids(&caller).unwrap_or_default();
                 let fetched = fetcher.fetch(&mut caller, &name, held).await;
                 if fetched.is_ok() {

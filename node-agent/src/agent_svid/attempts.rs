@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use mintmark_runtime::grpc::status::{describe_with_causes, is_unknown_authority};
-use mintmark_runtime::{
-    backoff::{Backoff, random_fraction},
-    error_text,
-};
+use mintmark_runtime::{backoff::Backoff, error_text};
 use tonic::Status;
 
 use super::{
     FatalAgentError, IdentityStep, RETRY_FIRST, RETRY_MAX, refusal::RefusalReason,
     store::IdentityStoreError,
 };
-use crate::{grpc_status::overload_delay, pinning::BundleRecheck, server_client::OUTAGE_RETRY_MAX};
+use crate::{
+    grpc_status::overload_delay, pinning::BundleRecheck, server_client::outage_retry_delay,
+};
 
 /// Retry state: the backoff, and whether to fetch a new bundle first.
 #[derive(Debug)]
@@ -75,9 +74,7 @@ impl AttemptHistory {
         };
         // Until the agent has resumed, its workloads get neither SVIDs nor withdrawals.
         let pause_max = match (step, &failure) {
-            (IdentityStep::Resume, AttemptFailure::Retryable(_)) => {
-                OUTAGE_RETRY_MAX / 2 + random_fraction(OUTAGE_RETRY_MAX / 2, jitter_seed)
-            }
+            (IdentityStep::Resume, AttemptFailure::Retryable(_)) => outage_retry_delay(jitter_seed),
             _ => RETRY_MAX,
         };
         let (reason, is_unverified_server) = failure.into_retry_reason()?;

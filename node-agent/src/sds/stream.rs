@@ -288,7 +288,8 @@ impl SdsStream {
             }
             let is_urgent =
                 self.held.len() < names.len() || self.confirmed_entries != self.polled_entries;
-            self.next_check = Some(tokio::time::Instant::now() + poll_interval(is_urgent));
+            let interval = poll_interval(&self.fetcher.local_api.host, is_urgent);
+            self.next_check = Some(tokio::time::Instant::now() + interval);
         }
     }
 

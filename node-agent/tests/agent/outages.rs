@@ -66,6 +66,29 @@ async fn an_entry_that_was_never_issued_holds_back_only_new_requests_for_the_who
 }
 
 #[tokio::test(start_paused = true)]
+async fn retries_for_a_waiting_workload_are_frequent_and_jittered() {
+    let bed = Bed::new().await;
+    let agent = bed.start().await;
+    stop_issuing(&bed, "*");
+    bed.world.put_entry(entry("a", "/a"));
+    wait_state(&agent, |state| state.entries.len() == 1).await;
+    let _envoy = Envoy::open(&bed, request(&["default"])).await;
+    let calls = || bed.world.issue_calls.load(Ordering::SeqCst);
+    let mut pauses = Vec::new();
+    for _ in 0..14 {
+        let (before, since) = (calls(), Instant::now());
+        while calls() == before {
+            assert!(since.elapsed() < Duration::from_millis(3_100));
+            tick().await;
+        }
+        pauses.push(since.elapsed().as_millis());
+    }
+    // By then, the exponential backoff exceeds the cap.
+    let shortest = pauses[7..].iter().min().unwrap();
+    assert!((1_490..2_950).contains(shortest), "{pauses:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn revoked_svids_are_replaced_together() {
     let bed = Bed::new().await;
     bed.world.put_entry(entry("a", "/a"));
