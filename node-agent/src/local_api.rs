@@ -362,15 +362,15 @@ impl<R: MessageRenderer> StateFollower<R> {
         let since = running.map_or(now, |(since, _)| since);
         self.delayed = Some((since, delay));
         match message {
-            _ if now < since + delay => Ok(RenderOutcome::Waiting(since + delay)),
-            Some(message) => Ok(RenderOutcome::Message(message, contents)),
-            // A message cannot be empty, so only an error can withdraw the last SVID.
-            None if sent.has_withdrawn_svid(&identities) => Err(self.caller.no_identity()),
-            None => {
-                // The replacements may arrive one by one.
+            None if !sent.has_withdrawn_svid(&identities) => {
+                // The replacements may arrive one by one, so the delay starts with the first.
                 self.delayed = None;
                 Ok(RenderOutcome::Nothing)
             }
+            _ if now < since + delay => Ok(RenderOutcome::Waiting(since + delay)),
+            Some(message) => Ok(RenderOutcome::Message(message, contents)),
+            // A message cannot be empty, so only an error can withdraw the last SVID.
+            None => Err(self.caller.no_identity()),
         }
     }
 

@@ -9,9 +9,9 @@ use mintmark_identity::{bundle::Bundle, spiffe_id::SpiffeId};
 
 use crate::cache::state::{AgentState, WorkloadIdentity};
 
-/// How long a withdrawal waits for missing SVIDs, before it is sent without them. After a revocation, the servers and
-/// the agent may have to replace their own SVIDs first.
-const WITHDRAWAL_HOLD_MAX: Duration = Duration::from_secs(4);
+/// How long a withdrawal waits for missing SVIDs, before it is sent without them. It has one second to reach the
+/// workload, which includes attesting the workload again.
+const WITHDRAWAL_HOLD_MAX: Duration = Duration::from_millis(500);
 /// How long a renewed SVID waits for missing ones. Without a limit, one failing entry would let the others expire.
 const RENEWAL_HOLD_MAX: Duration = Duration::from_secs(30);
 /// The longest splay for a withdrawal.

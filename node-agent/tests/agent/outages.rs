@@ -13,6 +13,7 @@ use crate::{
 };
 
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
+const WITHDRAWAL_MAX: Duration = Duration::from_secs(1);
 
 fn stop_issuing(bed: &Bed, entry_id: &str) {
     let status = Status::unavailable("no quorum");
@@ -100,7 +101,28 @@ async fn revoked_svids_are_replaced_together() {
     bed.world.rotate_authority(false);
     wait_state(&agent, |state| state.svids.len() == 1).await;
     bed.world.with(|inner| inner.refuse.clear());
+    assert!(silent(&mut open).await);
+    // A new bundle makes the agent retry at once.
+    bed.world.republish_bundle();
     assert_eq!(ids(&next(&mut open).await.unwrap()), ["/a", "/b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_withdrawal_takes_under_a_second_while_another_svid_awaits_its_replacement() {
+    let bed = Bed::new().await;
+    let mut short = entry("c", "/c");
+    short.x509_svid_ttl = Some(Duration::from_secs(10));
+    for one in [entry("a", "/a"), entry("b", "/b"), short] {
+        bed.world.put_entry(one);
+    }
+    let agent = bed.start().await;
+    let mut open = bed.x509().await.unwrap();
+    next(&mut open).await.unwrap();
+    stop_issuing(&bed, "c");
+    wait_state(&agent, |state| state.svids.len() == 2).await;
+    bed.world.remove_entry("b");
+    let remaining = timeout(WITHDRAWAL_MAX, next(&mut open)).await.unwrap();
+    assert_eq!(ids(&remaining.unwrap()), ["/a"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,7 +138,7 @@ async fn a_pending_svid_does_not_hide_the_deletion_of_another_entry() {
     bed.world.put_entry(entry("b", "/b"));
     bed.world.remove_entry("a");
     assert_ne!(envoy.next().await.unwrap().resources, before.resources);
-    let end = timeout(RECOVERY_MAX, open.message()).await.unwrap();
+    let end = timeout(WITHDRAWAL_MAX, open.message()).await.unwrap();
     assert_eq!(end.unwrap_err().code(), Code::PermissionDenied);
 }
 
