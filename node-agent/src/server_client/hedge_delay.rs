@@ -54,6 +54,7 @@ impl ResponseTimes {
     /// Returns the delay sequence for one call.
     pub(super) fn delays(self, entropy: Arc<dyn Entropy>) -> HedgeDelays {
         HedgeDelays {
+            first_step: self.first_delay(),
             step: self.first_delay(),
             entropy,
             postponement: HedgePostponement::default(),
@@ -64,6 +65,7 @@ impl ResponseTimes {
 /// The sequence of hedge delays for one call. Each delay is twice the previous delay plus up to 25% jitter, so that a
 /// failed server's agents do not all hit the next server at once.
 pub(super) struct HedgeDelays {
+    first_step: Duration,
     step: Duration,
     entropy: Arc<dyn Entropy>,
     postponement: HedgePostponement,
@@ -99,6 +101,7 @@ impl Drop for HedgeHold<'_> {
 impl HedgeDelays {
     /// Treats all servers as known to be alive, so that the longer hedge delay applies.
     pub(super) const fn lengthen(&mut self) {
+        self.first_step = RESPONSIVE_DELAY_MAX;
         self.step = RESPONSIVE_DELAY_MAX;
     }
 
@@ -112,9 +115,22 @@ impl HedgeDelays {
         latest.filter(|deadline| *deadline > Instant::now())
     }
 
+    /// Returns true if a server with a pending request has responded to a health check.
+    pub(super) fn is_any_server_responsive(&self) -> bool {
+        !self.postponement.deadlines().is_empty()
+    }
+
     pub(super) fn next_delay(&self) -> Duration {
-        let jitter = random_fraction(self.step / 4, draw_u64(self.entropy.as_ref()));
-        self.step.saturating_add(jitter)
+        self.with_jitter(self.step)
+    }
+
+    /// The delay before a server that has failed is tried again. It does not double.
+    pub(super) fn retry_delay(&self) -> Duration {
+        self.with_jitter(self.first_step)
+    }
+
+    fn with_jitter(&self, step: Duration) -> Duration {
+        step.saturating_add(random_fraction(step / 4, draw_u64(self.entropy.as_ref())))
     }
 
     pub(super) const fn double(&mut self) {

@@ -2,20 +2,22 @@
 //!
 //! - If a server fails, the next server is tried immediately. If it does not respond, the next server is tried after a
 //!   delay that doubles each time.
-//! - At most [`CONCURRENT_CALLS_MAX`] requests are in flight. The oldest is abandoned to make room.
-//! - A server is only retried while a request to another server is still pending.
+//! - At most [`CONCURRENT_CALLS_MAX`] requests are in flight, plus one retry. The oldest is abandoned to make room.
+//! - A server is only retried while a request to another server is still pending. Servers that fail promptly are
+//!   retried in turn at a steady pace, so that a silent server does not hide their recovery.
+//! - If a server cannot be verified, the call does not wait long for silent ones, since it may need a newer bundle.
 //! - If one server denies the agent, all others are queried immediately, and a denial by the majority is final.
 //! - A call completes within [`CALL_DEADLINE`].
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     future::poll_fn,
     pin::Pin,
     task::{Context, Poll},
     time::Duration,
 };
 
-use mintmark_runtime::network::Address;
+use mintmark_runtime::{network::Address, sleep::sleep_until_or_forever};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -25,6 +27,8 @@ use super::hedge_delay::HedgeDelays;
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(20);
 /// Maximum concurrent requests, unless a server has denied the agent.
 const CONCURRENT_CALLS_MAX: usize = 2;
+/// A server that has not responded for this long counts as silent. This allows for a handshake on a slow link.
+const SILENCE_MIN: Duration = Duration::from_secs(3);
 
 /// The classification of a failed request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,8 +76,11 @@ where
     let mut failures = Failures::of(servers.len());
     let mut round = CallRound::new(servers);
     let mut due = Instant::now() + hedge_delays.next_delay();
+    let mut retry_at = None::<Instant>;
     round.ask_next(&send_request);
     while !round.asked.is_empty() {
+        let silent_at = round.all_asked_at().filter(|_| failures.stranger.is_some());
+        let silent_at = silent_at.map(|at| at + SILENCE_MIN.max(hedge_delays.retry_delay()));
         tokio::select! {
             biased;
             // Prefer a response that has arrived, even if the deadline has passed.
@@ -89,11 +96,8 @@ where
                     let failure = classify_failure(&asked.server, &error);
                     failures.note(failure, error);
                     match failure {
-                        CallFailure::ServerUnavailable => {
-                            observe(&asked.server, ServerObservation::Failed);
-                            // Only an unavailable server is worth retrying.
-                            round.again.push_back(asked.server);
-                        }
+                        // Only an unavailable server is worth retrying.
+                        CallFailure::ServerUnavailable => round.queue_retry(asked, &observe),
                         CallFailure::UnverifiedServer => observe(&asked.server, ServerObservation::Failed),
                         CallFailure::NeedsConfirmation | CallFailure::RequestRejected => {}
                     }
@@ -105,6 +109,12 @@ where
                         // Query all remaining servers, so that a dead server cannot prevent the others from
                         // contradicting the denial.
                         while failures.denial.is_some() && round.ask_next(&send_request) {}
+                    }
+                    let delay = hedge_delays.retry_delay();
+                    retry_at = Some(Instant::now() + delay);
+                    if failures.ends_after_patience(&round) {
+                        retry_at = None;
+                        due = due.min(Instant::now() + delay * 2);
                     }
                 }
             },
@@ -122,13 +132,28 @@ where
                 }
                 hedge_delays.double();
                 due = Instant::now() + hedge_delays.next_delay();
+                retry_at = retry_at.map(|_| Instant::now() + hedge_delays.retry_delay());
+            }
+            () = sleep_until_or_forever(silent_at), if !hedge_delays.is_any_server_responsive() => {
+                // A health check may have succeeded during the wait.
+                if !hedge_delays.is_any_server_responsive() {
+                    // The servers may only be busy, so their connections stay open for the next call.
+                    round.abandon_all(ServerObservation::Failed, &observe);
+                }
+            }
+            () = sleep_until_or_forever(retry_at), if round.fresh.is_empty() => {
+                let delay = hedge_delays.retry_delay();
+                retry_at = Some(Instant::now() + delay);
+                if hedge_delays.postponed_until().is_none() && round.retry(&send_request) {
+                    // Leaves time for a response or a health check before the next hedge.
+                    due = due.max(Instant::now() + delay / 2);
+                }
             }
         }
     }
-    for silent in &round.asked {
-        observe(&silent.server, ServerObservation::SlowerThanOtherServer);
-    }
-    Err(failures.into_error(!round.asked.is_empty()))
+    let error = failures.into_error(!round.asked.is_empty());
+    round.abandon_all(ServerObservation::SlowerThanOtherServer, &observe);
+    Err(error)
 }
 
 /// A request that is awaiting its response.
@@ -144,6 +169,8 @@ struct CallRound<F> {
     fresh: VecDeque<Address>,
     /// Failed, and eligible for a retry.
     again: VecDeque<Address>,
+    /// The part of `again` that failed without having been silent.
+    failed_promptly: BTreeSet<Address>,
     /// In flight, oldest first.
     asked: Vec<PendingCall<F>>,
 }
@@ -153,11 +180,13 @@ impl<F> CallRound<F> {
         Self {
             fresh: servers.into(),
             again: VecDeque::new(),
+            failed_promptly: BTreeSet::new(),
             asked: Vec::with_capacity(CONCURRENT_CALLS_MAX),
         }
     }
 
     fn ask(&mut self, server: Address, ask: impl Fn(Address) -> F) {
+        self.failed_promptly.remove(&server);
         self.asked.push(PendingCall {
             answer: Box::pin(ask(server.clone())),
             since: Instant::now(),
@@ -183,6 +212,47 @@ impl<F> CallRound<F> {
         observe(&next, ServerObservation::HedgedRequestSent);
         self.ask(next, ask);
         given_up
+    }
+
+    fn abandon_all(
+        &mut self,
+        seen: ServerObservation,
+        observe: impl Fn(&Address, ServerObservation),
+    ) {
+        for pending in self.asked.drain(..) {
+            observe(&pending.server, seen);
+        }
+    }
+
+    fn queue_retry(
+        &mut self,
+        failed: PendingCall<F>,
+        observe: impl Fn(&Address, ServerObservation),
+    ) {
+        observe(&failed.server, ServerObservation::Failed);
+        if failed.since.elapsed() < SILENCE_MIN {
+            self.failed_promptly.insert(failed.server.clone());
+        }
+        self.again.push_back(failed.server);
+    }
+
+    /// Retries the next server that failed promptly, if there is room. No pending request is abandoned for it.
+    fn retry(&mut self, ask: impl Fn(Address) -> F) -> bool {
+        if self.asked.len() > CONCURRENT_CALLS_MAX {
+            return false;
+        }
+        let at = self
+            .again
+            .iter()
+            .position(|one| self.failed_promptly.contains(one));
+        let next = at.and_then(|at| self.again.remove(at));
+        next.map(|server| self.ask(server, ask)).is_some()
+    }
+
+    /// Returns when the newest pending request was sent, unless a server has not been tried yet.
+    fn all_asked_at(&self) -> Option<Instant> {
+        let newest = self.asked.last().filter(|_| self.fresh.is_empty());
+        newest.map(|one| one.since)
     }
 
     /// Returns the pending requests that were sent before this one.

@@ -18,8 +18,10 @@ enum Way {
     /// After so many milliseconds, with this.
     Bad(u64, Code),
     Never,
+    /// Unavailable until so many milliseconds into the call.
+    Recovers(u64),
 }
-use Way::{Bad, Good, Never};
+use Way::{Bad, Good, Never, Recovers};
 
 /// The recorded events of a call.
 #[derive(Default)]
@@ -70,7 +72,11 @@ impl Log {
             let mut asked = lock(&self.asked);
             let times = asked.iter().filter(|(who, _)| *who == name).count();
             asked.push((name, elapsed()));
-            let way = ways[&name][times.min(ways[&name].len() - 1)];
+            let way = match ways[&name][times.min(ways[&name].len() - 1)] {
+                Recovers(at) if elapsed() < at => UNAVAILABLE,
+                Recovers(_) => Good(5),
+                way => way,
+            };
             let open = Open::new(self);
             async move {
                 let _open = open;
@@ -200,6 +206,32 @@ async fn servers_without_a_leader_are_asked_again_while_one_is_silent() {
     assert_eq!(answer.unwrap(), 'a');
     assert_eq!(log.asked(), "abca");
     assert!(took < 4_000, "{took}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_servers_do_not_hide_the_recovery_of_another() {
+    for other in [Never, UNAVAILABLE] {
+        for at in (0..15_000).step_by(500) {
+            let servers: [(char, &[Way]); 3] =
+                [('a', &[Never]), ('b', &[other]), ('c', &[Recovers(at)])];
+            let (answer, took) = Log::default().call(&servers).await;
+            assert_eq!(answer.unwrap(), 'c');
+            assert!(took < at + 4_000, "{other:?}: {took} after {at}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_server_does_not_hide_an_outdated_bundle_but_a_distant_one_may_respond() {
+    for (way, expected) in [(Never, Err(Code::Unauthenticated)), (Good(2_900), Ok('c'))] {
+        let servers: [(char, &[Way]); 3] =
+            [('a', &[STRANGER]), ('b', &[UNAVAILABLE]), ('c', &[way])];
+        let log = Log::default();
+        let (answer, took) = log.call(&servers).await;
+        assert_eq!(log.silent(), "", "no connection is closed");
+        assert_eq!(answer.map_err(|status| status.code()), expected);
+        assert!(took < 3_100, "{took}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -346,9 +378,12 @@ proptest! {
         let (answer, took) = runtime.block_on(log.call(&servers));
         let asked = log.asked();
         prop_assert!(took <= 20_000, "{took}");
-        prop_assert!(asked.len() <= servers.len() + 4, "{asked}");
+        // Only a prompt failure adds retries: one at a time, and at most one per second.
+        let may_retry = ways.iter().flatten().any(|way| matches!(way, Bad(..3_000, Code::Unavailable)));
+        let retries = usize::from(may_retry) * usize::try_from(took / 1_000).unwrap();
+        prop_assert!(asked.len() <= servers.len() + 4 + retries, "{asked}");
         let (open, most) = *lock(&log.open);
-        prop_assert!(open == 0 && most <= 2);
+        prop_assert!(open == 0 && most <= 2 + usize::from(may_retry));
         if let Ok(name) = answer {
             prop_assert!(asked.contains(name));
         }
