@@ -25,6 +25,7 @@ use tonic::{Code, Status, transport::Channel};
 pub use self::{connections::Connection, hedged_call::CallFailure};
 use self::{
     connections::Connections,
+    dial_history::DialHistory,
     hedge_delay::{HedgePostponement, ResponseTimes},
     hedged_call::{CALL_DEADLINE, ServerObservation, call_with_hedging},
     order::ServerOrder,
@@ -34,6 +35,7 @@ use self::{
 use crate::{grpc_status::agent_denial, metrics::Metrics};
 
 mod connections;
+mod dial_history;
 mod hedge_delay;
 mod hedged_call;
 mod order;
@@ -71,6 +73,7 @@ type Connector = Arc<dyn Fn(&Address) -> Channel + Send + Sync>;
 #[derive(Clone)]
 pub struct ServerClient {
     connect: Connector,
+    dial_history: DialHistory,
     entropy: Arc<dyn Entropy>,
     known: Arc<Mutex<KnownServers>>,
     connections_changed: LoopWaker,
@@ -99,7 +102,8 @@ impl ServerClient {
         configured: Vec<Address>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let network = Arc::clone(&host.network);
+        let dial_history = DialHistory::default();
+        let network = dial_history.record(Arc::clone(&host.network));
         let connect = move |address: &Address| {
             let target = DialTarget::Tcp {
                 address: address.clone(),
@@ -108,7 +112,10 @@ impl ServerClient {
             create_channel(Arc::clone(&network), target, channel_options())
         };
         let entropy = Arc::clone(&host.entropy);
-        Self::with_connector(Arc::new(connect), entropy, configured, metrics)
+        Self {
+            dial_history,
+            ..Self::with_connector(Arc::new(connect), entropy, configured, metrics)
+        }
     }
 
     fn with_connector(
@@ -126,6 +133,7 @@ impl ServerClient {
         };
         Self {
             connect,
+            dial_history: DialHistory::default(),
             entropy,
             known: Arc::new(Mutex::new(known)),
             connections_changed: LoopWaker::new(),
@@ -218,6 +226,13 @@ impl ServerClient {
     #[must_use]
     pub fn separate_connection(&self, address: &Address) -> Connection {
         self.with(|known| known.connections.wrap(address, (self.connect)(address)))
+    }
+
+    /// Returns true if the last connection to this server is new. If the server does not respond, it is then probably
+    /// busy, and another handshake would add to its load.
+    #[must_use]
+    pub fn has_accepted_recently(&self, server: &Address) -> bool {
+        self.dial_history.has_accepted_recently(server)
     }
 
     /// Closes a connection that may be dead. The update stream's connection is kept, because the next call would

@@ -3,6 +3,8 @@
 //! The current stream stays open during a search, so a false alarm never disconnects the agent. A healthy server
 //! refuses the stream of an agent that has missed its ban or the revocation of its authority, so refusals are
 //! evaluated too.
+//!
+//! All agents of a server search at once, often because of overload, so the rounds of a search share their connections.
 
 use std::{collections::BTreeMap, pin::Pin, task::Poll, time::Duration};
 
@@ -147,6 +149,7 @@ impl UpdateStream {
         let started_at = Instant::now();
         let (mut round_at, mut unverified_rounds) = (started_at, 0_u32);
         let mut deferred = BTreeMap::<Address, Instant>::new();
+        let mut second = self.servers.separate_connection(&from);
         loop {
             let draw = draw_u64(self.host.entropy.as_ref());
             sleep_until(round_at + backoff.next_delay(draw)).await;
@@ -161,8 +164,12 @@ impl UpdateStream {
             if may_be_broken || may_be_balanced {
                 servers.push(from.clone());
             }
+            // A connection is not opened until it is used.
+            if may_be_balanced || !may_be_broken || !self.servers.has_accepted_recently(&from) {
+                second = self.servers.separate_connection(&from);
+            }
             servers.retain(|address| deferred.get(address).is_none_or(|until| *until <= round_at));
-            match self.probe_all(servers, &from, &mut deferred).await {
+            match self.probe_all(servers, &second, &mut deferred).await {
                 ProbeOutcome::Healthy(session) => return Ok(session),
                 ProbeOutcome::Denied(denial) => return Err(denial),
                 ProbeOutcome::Unverified => {
@@ -181,13 +188,14 @@ impl UpdateStream {
     }
 
     /// Returns the first healthy server. A refusal counts only if no server contradicts it. Adds overloaded servers to
-    /// `deferred`.
+    /// `deferred`. The current server is probed on the `second` connection.
     async fn probe_all(
         &self,
         servers: Vec<Address>,
-        from: &Address,
+        second: &Connection,
         deferred: &mut BTreeMap<Address, Instant>,
     ) -> ProbeOutcome {
+        let from = &second.address;
         let has_second_opinion = servers.iter().filter(|one| *one != from).count() > 1;
         let mut probes = FuturesUnordered::new();
         let (mut delay, mut all_started_at) = (Duration::ZERO, Instant::now());
@@ -196,7 +204,7 @@ impl UpdateStream {
             probes.push(async move {
                 sleep(delay).await;
                 let connection = match address == *from {
-                    true => self.servers.separate_connection(&address),
+                    true => second.clone(),
                     false => self.servers.connection(&address),
                 };
                 self.probe(connection).await
@@ -240,6 +248,11 @@ impl UpdateStream {
         let status = match timeout(limit, self.open_if_healthy(connection)).await {
             Ok(Ok(session)) => return ProbeOutcome::Healthy(session),
             Ok(Err(status)) => status,
+            Err(_) if self.servers.has_accepted_recently(&address) => {
+                // Marks the connection as used, so that it lasts until the next round.
+                drop(self.servers.connection(&address));
+                return ProbeOutcome::Unusable;
+            }
             Err(_) => {
                 self.servers.close_unresponsive(&address);
                 return ProbeOutcome::Unusable;

@@ -38,6 +38,7 @@ mod refused;
 mod repeatable;
 mod rotation;
 mod sds;
+mod search;
 mod shared_entries;
 mod token_exchange;
 mod told;

@@ -1,0 +1,79 @@
+//! The load that an agent causes while it looks for a better server.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use mintmark_runtime::network::{Address, BoxStream};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    time::{Instant, sleep},
+};
+
+use crate::{
+    fake_server::FakeServer,
+    harness::{Bed, entry, wait_state},
+    network::test_host,
+};
+
+/// Relays connections to a server, whose responses pass at 40 kB/s. Returns its address and its connection count.
+async fn slow_link(server: Address) -> (Address, Arc<AtomicUsize>) {
+    let (network, count) = (test_host().network, Arc::new(AtomicUsize::new(0)));
+    let any_port: Address = "127.0.0.1:0".parse().unwrap();
+    let mut listener = network.listen(&any_port).await.unwrap();
+    let link = (
+        listener.local_address().parse().unwrap(),
+        Arc::clone(&count),
+    );
+    tokio::spawn(async move {
+        while let Ok((agent, _)) = listener.accept().await {
+            count.fetch_add(1, Ordering::SeqCst);
+            relay(agent, network.connect(&server).await.unwrap());
+        }
+    });
+    link
+}
+
+fn relay(agent: BoxStream, server: BoxStream) {
+    let (mut from_agent, mut to_agent) = tokio::io::split(agent);
+    let (mut from_server, mut to_server) = tokio::io::split(server);
+    tokio::spawn(async move { tokio::io::copy(&mut from_agent, &mut to_server).await });
+    tokio::spawn(async move {
+        let mut buffer = [0_u8; 400];
+        while let Ok(length @ 1..) = from_server.read(&mut buffer).await
+            && to_agent.write_all(&buffer[..length]).await.is_ok()
+        {
+            sleep(Duration::from_millis(10)).await;
+        }
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_costs_each_busy_server_one_handshake_and_finds_the_first_to_recover() {
+    let mut bed = Bed::new().await;
+    let (own, own_connections) = slow_link(bed.config.server_addresses[0].clone()).await;
+    bed.config.server_addresses = vec![own];
+    let agent = bed.start().await;
+    sleep(Duration::from_millis(200)).await;
+    let other = bed.world.by_another_server();
+    let second = FakeServer::start(&other).await;
+    let (address, other_connections) = slow_link(second.address.clone()).await;
+    bed.config.server_addresses.push(address);
+    agent.reload(&bed.config, &bed.config);
+    own_connections.store(0, Ordering::SeqCst);
+    bed.world.set_silent(true);
+    other.set_silent(true);
+    sleep(Duration::from_secs(17)).await;
+    assert_eq!(own_connections.load(Ordering::SeqCst), 1);
+    assert_eq!(other_connections.load(Ordering::SeqCst), 1);
+
+    other.put_entry(entry("a", "/a"));
+    other.set_silent(false);
+    let recovered_at = Instant::now();
+    wait_state(&agent, |state| state.entries.len() == 1).await;
+    assert!(recovered_at.elapsed() < Duration::from_secs(1));
+}
