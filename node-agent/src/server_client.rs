@@ -448,7 +448,7 @@ fn channel_options() -> ChannelOptions {
 
 /// The agent service on a connection.
 #[must_use]
-pub fn agent_client(channel: Channel) -> AgentClient<Channel> {
+pub fn agent_client<T>(channel: T) -> AgentClient<T> {
     AgentClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 

@@ -25,7 +25,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
-use self::search::ServerSearch;
+use self::{
+    progress::{ObservedChannel, Progress},
+    search::ServerSearch,
+};
 use crate::{
     agent_svid::refusal::{CurrentServerRefusal, RefusalReason},
     cache::{
@@ -47,6 +50,7 @@ use crate::{
 };
 
 pub mod convert;
+mod progress;
 mod search;
 
 /// Capacity of the outgoing queue. Each acknowledgement supersedes the previous one.
@@ -107,6 +111,7 @@ struct OpenStream {
     resumed_from: Option<ServerPosition>,
     outgoing: mpsc::Sender<pb::AgentMessage>,
     incoming: Streaming<pb::ServerMessage>,
+    progress: watch::Receiver<Progress>,
     /// A message that was already read while probing the server.
     first: Option<pb::ServerMessage>,
 }
@@ -478,7 +483,8 @@ impl UpdateStream {
             .send(begin)
             .await
             .map_err(|_| Status::internal("the channel is closed"))?;
-        let mut client = agent_client(connection.channel.clone());
+        let (channel, progress) = ObservedChannel::new(connection.channel.clone());
+        let mut client = agent_client(channel);
         let opening = client.sync(ReceiverStream::new(messages));
         let incoming = tokio::time::timeout(OPEN_TIMEOUT, opening)
             .await
@@ -489,6 +495,7 @@ impl UpdateStream {
             resumed_from: seen,
             outgoing,
             incoming,
+            progress,
             first: None,
         })
     }
@@ -537,9 +544,7 @@ impl UpdateStream {
                     self.acknowledge(&session, &mut acknowledged);
                 }
                 target = self.servers.next_move() => seeking.begin_move(self.clone(), target),
-                () = sleep_until_or_forever(silent_at) => {
-                    seeking.begin_after_silence(self.clone(), session.connection.address.clone());
-                }
+                () = sleep_until_or_forever(silent_at) => seeking.begin_if_silent(self, &session),
                 found = seeking.next() => return match found {
                     Ok(session) => self.switch_to(session),
                     Err(denial) => self.deny(denial),

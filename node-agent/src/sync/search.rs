@@ -39,6 +39,9 @@ const CONTRADICTION_TIMEOUT: Duration = Duration::from_millis(300);
 const SECOND_OPINION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How late a heartbeat may be before its server counts as silent.
 const HEARTBEAT_GRACE: Duration = Duration::from_millis(500);
+/// A first message of this size is an update, so its server is not stale. Waiting for the rest could outlast the probe,
+/// and would download it from several servers.
+const LARGE_MESSAGE_BYTES: usize = 8 << 10;
 
 /// A stream to a better server, or the denial that the healthy servers reported instead.
 pub(super) type SearchResult = Result<Box<OpenStream>, AgentDenial>;
@@ -82,8 +85,7 @@ impl ServerSearch {
             }
             Some(Body::Update(_)) | None => {}
         }
-        let interval = self.heartbeat_interval;
-        self.silent_at = interval.map(|interval| Instant::now() + interval + HEARTBEAT_GRACE);
+        self.expect_heartbeat_after(Instant::now());
         if self.is_stale == was_stale && !was_silent {
             return;
         }
@@ -102,12 +104,22 @@ impl ServerSearch {
         self.silent_at
     }
 
-    /// Searches until the current server is heard again.
-    pub(super) fn begin_after_silence(&mut self, stream: UpdateStream, from: Address) {
+    fn expect_heartbeat_after(&mut self, heard_at: Instant) {
+        let interval = self.heartbeat_interval;
+        self.silent_at = interval.map(|interval| heard_at + interval + HEARTBEAT_GRACE);
+    }
+
+    /// Searches until the current server's next message, unless that message is already arriving.
+    pub(super) fn begin_if_silent(&mut self, stream: &UpdateStream, session: &OpenStream) {
+        self.expect_heartbeat_after(session.progress.borrow().last_data_at);
+        if self.silent_at.is_some_and(|at| at > Instant::now()) {
+            return;
+        }
+        let from = session.connection.address.clone();
         tracing::info!(server = %from, "the server missed a heartbeat; looking for another server");
         stream.metrics.quorum_reachable.set(0);
         self.silent_at = None;
-        self.any = Some(Box::pin(stream.seek(from, true)));
+        self.any = Some(Box::pin(stream.clone().seek(from, true)));
     }
 
     pub(super) fn begin_move(&mut self, stream: UpdateStream, target: Address) {
@@ -274,8 +286,17 @@ impl UpdateStream {
 
     async fn open_if_healthy(&self, connection: Connection) -> Result<Box<OpenStream>, Status> {
         let mut session = self.open(connection).await?;
+        let mut progress = session.progress.clone();
+        let is_large = async move {
+            let arrived = progress.wait_for(|so_far| so_far.bytes >= LARGE_MESSAGE_BYTES);
+            arrived.await.is_ok()
+        };
         // The session processes this message if the agent switches to it.
-        session.first = session.incoming.message().await?;
+        session.first = tokio::select! {
+            biased;
+            first = session.incoming.message() => first?,
+            true = is_large => return Ok(Box::new(session)),
+        };
         match session.first.as_ref().and_then(|first| first.body.as_ref()) {
             Some(Body::Stale(_)) | None => Err(Status::unavailable("the server is out of date")),
             Some(_) => Ok(Box::new(session)),

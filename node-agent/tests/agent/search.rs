@@ -15,8 +15,8 @@ use tokio::{
 };
 
 use crate::{
-    fake_server::FakeServer,
-    harness::{Bed, entry, wait_state},
+    fake_server::{FakeServer, World},
+    harness::{Bed, entry, entry_for, wait_state},
     network::test_host,
 };
 
@@ -76,4 +76,33 @@ async fn a_search_costs_each_busy_server_one_handshake_and_finds_the_first_to_re
     let recovered_at = Instant::now();
     wait_state(&agent, |state| state.entries.len() == 1).await;
     assert!(recovered_at.elapsed() < Duration::from_secs(1));
+}
+
+/// Sends an update that takes six seconds on a slow link.
+fn put_large_entry(world: &World) {
+    let selectors: Vec<String> = (0..240).map(|n| format!("unix:path:/{n:01000}")).collect();
+    let selectors: Vec<&str> = selectors.iter().map(String::as_str).collect();
+    world.put_entry(entry_for("a", "/a", &selectors));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_update_on_a_slow_link_is_downloaded_once() {
+    for is_stale in [false, true] {
+        let mut bed = Bed::new().await;
+        let (own, _) = slow_link(bed.config.server_addresses[0].clone()).await;
+        bed.config.server_addresses = vec![own];
+        let agent = bed.start().await;
+        let other = bed.world.by_another_server();
+        let second = FakeServer::start(&other).await;
+        let (address, _) = slow_link(second.address.clone()).await;
+        bed.config.server_addresses.push(address);
+        agent.reload(&bed.config, &bed.config);
+        bed.world.set_stale(is_stale);
+        put_large_entry(&bed.world);
+        let sent_at = Instant::now();
+        wait_state(&agent, |state| state.entries.len() == 1).await;
+        assert!(sent_at.elapsed() > Duration::from_secs(5));
+        assert_eq!(other.streams.load(Ordering::SeqCst), usize::from(is_stale));
+        agent.stop().await;
+    }
 }
