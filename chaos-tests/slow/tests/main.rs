@@ -18,7 +18,6 @@ mod joins;
 mod key_services;
 mod kills;
 mod kube_apiserver;
-mod models;
 mod pinned_seeds;
 mod processes;
 mod recovery;

@@ -5,7 +5,7 @@
 //! is a pure function of its bounds and its injected defect. Each property has a `ProtocolBug`
 //! variant that violates it, because a check that has never failed proves nothing.
 //!
-//! `tests/models.rs` runs the models and records their state counts, and the simulator runs real
+//! `main.rs` runs the models and records their state counts, and the simulator runs real
 //! code under real schedules. Each model names the product code that it mirrors, and calls the
 //! product's pure functions where they fit.
 //!
