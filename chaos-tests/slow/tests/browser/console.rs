@@ -326,7 +326,7 @@ fn pages_link_to_each_other(console: &Console<'_>) {
     browser.evaluate(
         "(document.activeElement.value = 'server-2', document.activeElement.form.requestSubmit())",
     );
-    console.expect("main", "reachable");
+    console.expect("main", "issuing");
     for (words, heading) in [
         ("partner", "Federations"),
         ("drill", "Pending approvals"),
