@@ -85,9 +85,8 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // The log is deleted with the test's directory, and a daemon that exited early is the
-        // likely cause of a failure.
-        if std::thread::panicking() && matches!(self.child.try_wait(), Ok(Some(_))) {
+        // The log is deleted with the test's directory.
+        if std::thread::panicking() {
             print_end_of_log(&self.log);
         }
         let _ = self.child.kill();
@@ -97,7 +96,7 @@ impl Drop for Daemon {
 
 /// Prints the tail of a process's log, to help diagnose a test failure.
 pub(super) fn print_end_of_log(path: &Path) {
-    const SHOWN_LINES: usize = 40;
+    const SHOWN_LINES: usize = 120;
     let log = std::fs::read_to_string(path).unwrap_or_default();
     let lines: Vec<_> = log.lines().collect();
     let first = lines.len().saturating_sub(SHOWN_LINES);
