@@ -1,5 +1,6 @@
 //! Continuous mutual TLS between the workloads of two agents, with `workload-api` and go-spiffe.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -31,7 +32,8 @@ pub fn go_peer() -> PathBuf {
 #[derive(Default)]
 struct Outcomes {
     successes: usize,
-    failures: Vec<String>,
+    /// How often each error occurred.
+    failures: BTreeMap<String, usize>,
 }
 
 pub struct Traffic {
@@ -90,9 +92,11 @@ impl Traffic {
                 loop {
                     match exchange(&client, address).await {
                         Ok(()) => outcomes.lock().unwrap().successes += 1,
-                        Err(error) => outcomes.lock().unwrap().failures.push(error),
+                        Err(error) => {
+                            *outcomes.lock().unwrap().failures.entry(error).or_default() += 1;
+                        }
                     }
-                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    tokio::time::sleep(Duration::from_millis(200)).await;
                 }
             });
         }
@@ -109,7 +113,7 @@ impl Traffic {
         let called = self.go_client.output().unwrap();
         assert!(called.status.success(), "{stage}: {called:?}");
         let outcomes = std::mem::take(&mut *self.outcomes.lock().unwrap());
-        assert_eq!(outcomes.failures, Vec::<String>::new(), "{stage}");
+        assert_eq!(outcomes.failures, BTreeMap::new(), "{stage}");
         assert!(outcomes.successes > 0, "{stage}");
     }
 }
