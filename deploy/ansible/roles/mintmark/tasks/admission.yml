@@ -15,7 +15,7 @@
   ansible.builtin.fail:
     msg: >-
       No server belongs to a cluster. To create one, run once with `-e mintmark_create_cluster=true`.
-      If the servers lost their data, follow docs/runbooks/restore.md instead.
+      If the servers lost their data, follow `mintmark help runbooks/restore` instead.
   when: not _mintmark_members and not mintmark_create_cluster | bool
 
 - name: Refuse to join a cluster that is down

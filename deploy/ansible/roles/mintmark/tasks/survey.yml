@@ -24,7 +24,7 @@
         msg: >-
           The servers belong to different clusters:
           {% for one in _mintmark_members %}{{ one.host }} to {{ one.cluster_id }}{{ '.' if loop.last else ',' }} {% endfor %}
-          Correct the inventory. If one of them lost its data, follow docs/runbooks/lost-disk.md.
+          Correct the inventory. If one of them lost its data, follow `mintmark help runbooks/lost-disk`.
       when: _mintmark_members | map(attribute='cluster_id') | reject('==', 'unknown') | unique | length > 1
 
     - name: Refuse another trust domain
