@@ -40,6 +40,7 @@ const PAGES: &[(&str, &str)] = pages![
     "runbooks/agent-offline",
     "runbooks/compromise",
     "runbooks/full-disk",
+    "runbooks/kubernetes",
     "runbooks/lost-disk",
     "runbooks/lost-majority",
     "runbooks/maintenance",

@@ -45,6 +45,9 @@ servers:
   istioDnsNames: []
   # Additional lines for each server's configuration file.
   config: ""
+  # An image with a static /bin/busybox, such as busybox:1.36-musl. If set, ALL SERVERS STOP, and their pods provide a shell for a
+  # recovery or a restore. See `mintmark help runbooks/kubernetes`.
+  maintenanceImage: ""
 
 # Hash of the trust-domain key. Required only if new servers need approval, in which case they join with a token.
 trustDomainKey: ""

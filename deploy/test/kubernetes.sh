@@ -39,6 +39,14 @@ talk() {
   done
 }
 rollout() { kubectl -n mintmark rollout "$1" "$2"; kubectl -n mintmark rollout status "$2" --timeout=300s; }
+uninstall_with_volumes() {
+  helm -n mintmark uninstall ca --wait
+  kubectl -n mintmark delete persistentvolumeclaims --all
+  kubectl delete persistentvolumes --all
+  rm -r "$folder"/volume-*
+  make_volumes 0 1 2
+}
+. deploy/test/kubernetes/runbook.sh
 
 # This pod is there before any agent.
 kubectl apply -f deploy/test/kubernetes/client.yaml

@@ -26,6 +26,7 @@ STEPS = {"a proxy": PROXY, "servers for other clusters": HUB, "external servers"
          "external servers, and no agents": [*CONNECTED, "--set", "agents=false,podCertificates.enabled=true,monitoring=true"],
          "one server": BASE, "three servers": THREE, "three servers that others approved": MORE, "no agents": [*MORE, "--set", "agents=false"], "a key in a Secret": [*BASE, *KEK],
          "without volumes for pods": [*BASE, "--set", "csiDriver="], "production": PRODUCTION, "cert-manager": CERT_MANAGER, "a key service": KEY_SERVICE,
+         "maintenance": [*THREE, *KEK, "--set", "servers.maintenanceImage=busybox"],
          "a private authority, and SELinux": [*MORE, "--set", "servers.caConfigMap=roots,selinuxImage=ubi"]}
 
 

@@ -11,6 +11,8 @@ CASES = [
     *("csi", "strangers", "restart", "rotation", "mtls", "resources", "scale", "tokens", "other-clusters"),
     # After these, an old root authority stays for an hour, so `mtls` could not end.
     *("pod-files", "pod-times", "mtls-files", "istio"),
+    # In this order, `recovery` also shows that an upgraded installation refuses to create a second CA.
+    *("upgrade", "recovery"),
     *("reinstall", "spire-agent"),
 ]
 WANTED = os.environ.get("CASES", "").split()

@@ -27,6 +27,10 @@ backup.recipients = {{ toJson . }}
 {{- end }}
 
 {{- define "mintmark.serverVolumeMounts" -}}
+{{- if .Values.servers.maintenanceImage }}
+- {name: tools, mountPath: /tools, readOnly: true}
+- {name: tmp, mountPath: /tmp}
+{{- end }}
 {{- if or .Values.upstreamSecret (.Values.upstreamCertManager).issuer }}
 - {name: upstream, mountPath: /run/credentials/upstream, readOnly: true}
 {{- end }}
@@ -42,6 +46,10 @@ backup.recipients = {{ toJson . }}
 {{- end }}
 
 {{- define "mintmark.serverVolumes" -}}
+{{- if .Values.servers.maintenanceImage }}
+- {name: tools, emptyDir: {}}
+- {name: tmp, emptyDir: {}}
+{{- end }}
 {{- with .Values.upstreamSecret }}
 - name: upstream
   secret: {secretName: {{ . }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}], defaultMode: 0440}

@@ -16,7 +16,7 @@ spec:
   className: {{ . }}
   {{- end }}
   spiffeIDTemplate: {{ printf "spiffe://{{ .TrustDomain }}%s/ns/{{ .PodMeta.Namespace }}/sa/{{ .PodSpec.ServiceAccountName }}" (.Values.podIdentityPrefix | default "") | quote }}
-{{- if .Values.agents }}
+{{- if and .Values.agents (not .Values.servers.maintenanceImage) }}
 ---
 # `helm install` completes once this pod has received its identity, and `helm test` reruns it. With external servers, the
 # installation cannot wait, because they only receive their kubeconfig afterwards.

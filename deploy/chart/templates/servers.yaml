@@ -85,8 +85,21 @@ spec:
     spec:
       serviceAccountName: {{ include "mintmark.server" . }}
       enableServiceLinks: false
+      {{- with .Values.servers.maintenanceImage }}
+      # As PID 1, `sleep` ignores SIGTERM.
+      terminationGracePeriodSeconds: 1
+      # The server's image has no shell, and `kubectl cp` needs `tar`.
+      initContainers:
+        - name: tools
+          image: {{ quote . }}
+          command: [sh, -c, cp /bin/busybox /tools/ && /tools/busybox --install -s /tools]
+          resources: {{- $.Values.serverResources | default dict | toYaml | nindent 12 }}
+          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          volumeMounts: [{name: tools, mountPath: /tools}]
+      {{- else }}
       # On scale-down, a server keeps running until the others have removed it from the cluster.
       terminationGracePeriodSeconds: 90
+      {{- end }}
       {{- with .Values.serverPodSpec }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
@@ -108,10 +121,17 @@ spec:
       containers:
         - name: server
           image: {{ .Values.image | quote }}
+          {{- if .Values.servers.maintenanceImage }}
+          command: [/tools/sleep, infinity]
+          {{- else }}
           args: [server, run, --config, /etc/mintmark/$(POD_NAME).toml]
+          {{- end }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- if .Values.servers.maintenanceImage }}
+            - {name: PATH, value: "/usr/bin:/tools"}
+            {{- end }}
             {{- if .Values.servers.kekSecret }}
             - {name: CREDENTIALS_DIRECTORY, value: /run/credentials/mintmark}
             {{- end }}
@@ -120,6 +140,7 @@ spec:
             - {name: http, containerPort: 8080}
             - {name: api, containerPort: 8081}
             - {name: peer, containerPort: 8082}
+          {{- if not .Values.servers.maintenanceImage }}
           # A new server waits for the first one.
           startupProbe:
             httpGet: {path: /live, port: http}
@@ -130,6 +151,7 @@ spec:
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 5
+          {{- end }}
           resources: {{- .Values.serverResources | default dict | toYaml | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false

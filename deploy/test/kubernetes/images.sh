@@ -20,6 +20,17 @@ tar --hard-dereference -chf "$folder/mtls/python.tar" --exclude=test --exclude='
 cp deploy/test/kubernetes/mtls.py "$folder/mtls/"
 printf 'FROM localhost/mintmark-setup\nADD python.tar mtls.py /\n' >"$folder/mtls/Containerfile"
 podman build -q --pull=never --network host -t localhost/mtls:test "$folder/mtls"
+
+# The upgrade tests in chaos-tests put release 0.4 here.
+old_commit=8236f01
+old_binary=target/tmp/releases/$old_commit/mintmark
+if [ -x "$old_binary" ]; then
+  mkdir "$folder/old"
+  strip -o "$folder/old/mintmark" "$old_binary"
+  printf 'FROM localhost/mintmark\nCOPY mintmark /usr/bin/\n' >"$folder/old/Containerfile"
+  podman build -q --pull=never --network host -t localhost/mintmark:old "$folder/old"
+  images+=(localhost/mintmark:old)
+fi
 podman save -q --multi-image-archive -o "$folder/images.tar" "${images[@]}"
 # Podman keeps a full copy of each layer, which takes gigabytes.
 rm -rf "$folder/storage"

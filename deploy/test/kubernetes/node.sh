@@ -119,7 +119,7 @@ answers kubectl wait --for=condition=Ready node/node --timeout=1s
 # Nothing makes volumes here: these wait for the servers.
 make_volumes() {
   local volume
-  for volume in 0 1 2; do
+  for volume in "$@"; do
     mkdir "$folder/volume-$volume"
     kubectl apply -f - <<END
 apiVersion: v1
@@ -134,4 +134,4 @@ spec:
 END
   done
 }
-make_volumes
+make_volumes 0 1 2

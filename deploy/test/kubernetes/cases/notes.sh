@@ -11,9 +11,12 @@ answers vote 3
 
 # From now on pods have only what the cases give them.
 helm -n mintmark upgrade ca deploy/chart --reuse-values --set podIdentities=false >/dev/null
-ask entry create --parent-id spiffe://example.org/spire/server \
-  --spiffe-id spiffe://example.org/nodes --selector k8s_psat:cluster:kubernetes
-ask entry create --parent-id spiffe://example.org/nodes \
-  --spiffe-id spiffe://example.org/web --selector k8s:ns:default --selector k8s:sa:default
 has_web() { fetch | grep 'spiffe://example.org/web'; }
-answers has_web
+register_web() {
+  ask entry create --parent-id spiffe://example.org/spire/server \
+    --spiffe-id spiffe://example.org/nodes --selector k8s_psat:cluster:kubernetes
+  ask entry create --parent-id spiffe://example.org/nodes \
+    --spiffe-id spiffe://example.org/web --selector k8s:ns:default --selector k8s:sa:default
+  answers has_web
+}
+register_web

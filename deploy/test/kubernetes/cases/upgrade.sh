@@ -1,0 +1,23 @@
+# The chart and binary of release 0.4 are upgraded, rolled back and upgraded again, as the runbook describes.
+if [ ! -x "$old_binary" ]; then
+  echo "$case is left out: the upgrade tests have not built $old_binary"
+  return
+fi
+uninstall_with_volumes
+kubectl -n mintmark delete configmap ca-cluster
+git archive "$old_commit" deploy | tar -x -C "$folder/old"
+helm -n mintmark install ca "$folder/old/deploy/chart" \
+  --set trustDomain=example.org,image=localhost/mintmark:old,servers.count=3,podIdentities=false
+kubectl -n mintmark rollout status statefulset/ca-server --timeout=300s
+answers vote 3
+register_web
+pin=$(recorded_pin)
+old_version=$("$old_binary" --version)
+[ "$(ask --version)" = "$old_version" ]
+
+follow Upgrade
+follow 'Roll back'
+[ "$(ask --version)" = "$old_version" ]
+follow Upgrade
+[ "$(ask --version)" = "$("$binary" --version)" ]
+ask cluster finish-upgrade
