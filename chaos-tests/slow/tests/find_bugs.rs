@@ -139,7 +139,7 @@ fn find(fuzz: &Path, bug: &Bug) -> Option<Found> {
 #[test]
 fn no_bug_is_active_by_default() {
     let (fuzz, _) = executables();
-    let output = Command::new(fuzz).args(["--seed", "1"]).output().unwrap();
+    let output = Command::new(fuzz).args(["--seed", "2"]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 

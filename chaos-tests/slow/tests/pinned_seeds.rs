@@ -9,8 +9,6 @@ use std::thread;
 
 use chaos_tests::real_processes::binary::simulator_binary;
 use chaos_tests::sim::partner::FIRST_PARTNER_SEED;
-use chaos_tests::sim::plan::SimulationPlan;
-use chaos_tests::sim::run::run;
 
 /// Seed 101: server 2 had not yet applied an entry that server 1 had acknowledged, and rejected an
 /// update to it as not found. A server now confirms with the quorum before it reports this
@@ -150,6 +148,19 @@ const A_STREAM_ENDED_BEFORE_IT_TOLD_OF_A_REVOCATION: u64 = 1008;
 /// replaced, so the new server could never join. Now the token waits for the new key (`ca_server_api::cluster::admission`).
 const A_TOKEN_HAD_THE_PIN_OF_A_REPLACED_KEY: u64 = 118;
 
+/// Asserts that the seed violates no property, and returns the simulator's output.
+fn simulate(seed: u64, options: &[&str]) -> String {
+    let mut fuzz = Command::new(simulator_binary());
+    let run = fuzz
+        .args(["--seed", &seed.to_string()])
+        .args(options)
+        .output()
+        .unwrap();
+    let [stdout, stderr] = [&run.stdout, &run.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(run.status.success(), "seed {seed}: {stdout}\n{stderr}");
+    stdout.into_owned()
+}
+
 /// Each in a process of its own, as where it was found: the history of a seed is another one behind
 /// those of others.
 #[test]
@@ -189,11 +200,7 @@ fn pinned_seeds_hold_every_property() {
     let next = || seeds.lock().unwrap().pop();
     let run_some = || {
         while let Some(seed) = next() {
-            let mut fuzz = Command::new(simulator_binary());
-            let run = fuzz.args(["--seed", &seed.to_string()]).output().unwrap();
-            let said = String::from_utf8_lossy(&run.stdout);
-            assert!(run.status.success(), "{said}");
-            print!("{said}");
+            print!("{}", simulate(seed, &[]));
         }
     };
     let cores = thread::available_parallelism().map_or(1, usize::from);
@@ -207,10 +214,8 @@ fn pinned_seeds_hold_every_property() {
 #[test]
 fn a_partner_that_only_polls_follows_a_rotation_and_the_removal_of_a_server() {
     for seed in [FIRST_PARTNER_SEED, FIRST_PARTNER_SEED + 1] {
-        let outcome = run(&SimulationPlan::from_seed(seed).without_faults());
-        assert!(outcome.violation.is_none(), "{:?}", outcome.violation);
-        let polls = outcome.trace.iter();
-        let polls = polls.filter(|line| line.contains("polls server-"));
+        let trace = simulate(seed, &["--calm", "--trace"]);
+        let polls = trace.matches("polls server-");
         assert!(polls.count() > 3, "seed {seed}");
     }
 }

@@ -30,11 +30,11 @@ impl Invariant for AutomaticResponsesOnlyWithdraw {
             return Ok(());
         };
         let people = &input.world.approver_keys;
-        for (suspect, _) in people {
-            let after = respond(&before, *suspect);
-            check_nothing_gained(&before, &after, people)?;
-        }
-        Ok(())
+        let responses: Vec<State> = people
+            .iter()
+            .map(|(suspect, _)| respond(&before, *suspect))
+            .collect();
+        check_nothing_gained(&before, &responses, people)
     }
 }
 
@@ -66,17 +66,20 @@ fn respond(before: &State, suspect: u8) -> State {
 
 fn check_nothing_gained(
     before: &State,
-    after: &State,
+    responses: &[State],
     people: &[(u8, SigningKey)],
 ) -> Result<(), String> {
     let now = before.last_command_time();
     for at in [now, now.saturating_add(LOCKOUT_DURATION)] {
         for (who, key) in people {
             let actor = person(*who, key);
-            let [old, new] = [before, after].map(|state| possible_actions(state, &actor, at));
-            let signs_in =
-                || can_sign_in(after, *who, key, at) && !can_sign_in(before, *who, key, at);
-            let gain = first_gain(&old, &new).or_else(|| signs_in().then_some("sign in"));
+            let old = possible_actions(before, &actor, at);
+            let could_sign_in = can_sign_in(before, *who, key, at);
+            let gain = responses.iter().find_map(|after| {
+                let signs_in = !could_sign_in && can_sign_in(after, *who, key, at);
+                first_gain(&old, &possible_actions(after, &actor, at))
+                    .or(signs_in.then_some("sign in"))
+            });
             if let Some(action) = gain {
                 let who = &actor.spiffe_id;
                 return Err(format!("a rule lets {who} {action} at {at}"));

@@ -77,7 +77,14 @@ pub fn person(who: u8, key: &SigningKey) -> Actor {
 
 /// Returns the actions available to `actor` at this time, with or without approval.
 pub fn possible_actions(state: &State, actor: &Actor, at: Timestamp) -> PossibleActions {
-    let needed = |(name, action)| Some((name, approvals_needed(state, actor, action, at)?));
+    // A refusal only adds an audit event, so one copy serves until a command is accepted.
+    let mut unchanged = None;
+    let needed = |(name, action)| {
+        let copy = unchanged.get_or_insert_with(|| state.clone());
+        let needed = approvals_needed(copy, actor, action, at)?;
+        unchanged = None;
+        Some((name, needed))
+    };
     actions(at).into_iter().filter_map(needed).collect()
 }
 
@@ -95,8 +102,8 @@ pub fn first_gain(before: &PossibleActions, after: &PossibleActions) -> Option<&
 }
 
 /// `None` if neither this actor can do it nor others can let them.
-fn approvals_needed(state: &State, actor: &Actor, action: Body, at: Timestamp) -> Option<u32> {
-    if try_command(&mut state.clone(), actor.clone(), action.clone(), at) {
+fn approvals_needed(copy: &mut State, actor: &Actor, action: Body, at: Timestamp) -> Option<u32> {
+    if try_command(copy, actor.clone(), action.clone(), at) {
         return Some(0);
     }
     let id = id_from_byte(TRIED);
@@ -106,8 +113,7 @@ fn approvals_needed(state: &State, actor: &Actor, action: Body, at: Timestamp) -
         reason: String::new(),
         emergency: false,
     });
-    let mut copy = state.clone();
-    let is_open = try_command(&mut copy, actor.clone(), request, at);
+    let is_open = try_command(copy, actor.clone(), request, at);
     let request = copy.action_request(&id.parse().expect("it is an id"));
     request
         .filter(|_| is_open)
