@@ -26,7 +26,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
-use std::time::{Duration, Instant};
 
 use chaos_tests::panics::EXIT_UNDECIDED;
 use chaos_tests::real_processes::binary;
@@ -36,8 +35,6 @@ use self::patch::{Work, patch};
 
 /// A bug that so many seeds do not show is not found.
 const SEEDS_MAX: u64 = 500;
-/// A seed takes about a second.
-const SEED_LIMIT: Duration = Duration::from_secs(180);
 /// Simulations at a time; each is one busy thread.
 const JOBS: usize = 2;
 
@@ -93,25 +90,12 @@ fn build() -> (PathBuf, [PathBuf; 2]) {
 /// Runs one seed; the property that it broke, if it did.
 fn run(fuzz: &Path, bug: &Bug, seed: u64) -> Option<String> {
     let name = bug.name;
-    let mut child = Command::new(fuzz)
+    let output = Command::new(fuzz)
         .args(["--json", "--seed", &seed.to_string()])
         .env("MINTMARK_BUG", name)
         .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
+        .output()
         .expect("the simulation starts");
-    let began = Instant::now();
-    // The output is one line, which fits in the pipe buffer.
-    while child.try_wait().unwrap().is_none() {
-        if began.elapsed() > SEED_LIMIT {
-            child.kill().unwrap();
-            child.wait().unwrap();
-            panic!("{name}, seed {seed}: no end within {SEED_LIMIT:?}");
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    let output = child.wait_with_output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     let report: Option<serde_json::Value> = text
         .lines()
@@ -121,7 +105,7 @@ fn run(fuzz: &Path, bug: &Bug, seed: u64) -> Option<String> {
         return None;
     }
     let Some(report) = report else {
-        panic!("{name}, seed {seed}: {}", output.status);
+        panic!("{name}, seed {seed}: {output:?}");
     };
     report["property"].as_str().map(str::to_owned)
 }

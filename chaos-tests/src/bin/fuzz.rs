@@ -36,13 +36,17 @@ use chaos_tests::sim::run::compromise::{compromise_plan, run_compromise};
 use chaos_tests::sim::run::run;
 use chaos_tests::sim::situations::SITUATIONS;
 use clap::Parser;
+use nix::time::ClockId;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// How long a seed may take, which is about a second. Not a promise about speed.
-const SEED_LIMIT: Duration = Duration::from_secs(600);
+/// The CPU time that one run may use. Wall time would depend on the machine's load.
+const CPU_LIMIT: Duration = Duration::from_secs(600);
+/// A run is deadlocked if it uses less CPU time than `PROGRESS_MIN` in this period.
+const WATCHDOG_PERIOD: Duration = Duration::from_secs(300);
+const PROGRESS_MIN: Duration = Duration::from_millis(5);
 
 /// Seeded simulations of whole trust domains.
 #[derive(Debug, Parser)]
@@ -189,9 +193,7 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
             .with(filter)
             .init();
     }
-    if arguments.json {
-        end_in_time();
-    }
+    start_watchdog();
     let plan = case.plan();
     let plan = if arguments.calm {
         plan.without_faults()
@@ -235,12 +237,19 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
     ExitCode::from(u8::from(report.violation.is_some()))
 }
 
-/// A process that runs on without an end is as bad as one that aborts.
-fn end_in_time() {
-    std::thread::spawn(|| {
-        std::thread::sleep(SEED_LIMIT);
-        eprintln!("no end within {SEED_LIMIT:?}");
-        std::process::exit(1);
+/// Ends the process if its run loops or deadlocks.
+fn start_watchdog() {
+    let cpu_time = || Duration::from(ClockId::CLOCK_PROCESS_CPUTIME_ID.now().unwrap());
+    std::thread::spawn(move || {
+        loop {
+            let before = cpu_time();
+            std::thread::sleep(WATCHDOG_PERIOD);
+            let used = cpu_time();
+            if used > CPU_LIMIT || used < before + PROGRESS_MIN {
+                eprintln!("the run is stuck after {used:?} of CPU time");
+                std::process::exit(1);
+            }
+        }
     });
 }
 
