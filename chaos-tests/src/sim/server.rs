@@ -5,6 +5,8 @@
 //!
 //! Not here: when it starts and crashes (`run`).
 
+use std::time::Duration;
+
 use ca_server::Server;
 use ca_server::config::{RawConfig, RawJoin, RawListen, RawRaft, RawSettings, RawSinkFile, RawTtl};
 use mintmark_federation::settings::RawFederation;
@@ -87,12 +89,12 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
         () = probes => unreachable!("probes never end"),
         () = people => unreachable!("people never leave"),
     };
-    let mut inner = world.lock();
-    inner.servers.remove(&name);
-    inner
-        .ended
-        .push((name, format!("ended: {}", describe_with_causes(&error))));
-    Ok(())
+    let reason = format!("ended: {}", describe_with_causes(&error));
+    world.lock().servers.remove(&name);
+    world.lock().ended.push((name, reason));
+    Box::pin(server.shutdown(Duration::ZERO)).await;
+    // The simulator freezes a host that returns, but this machine must refuse connections.
+    std::future::pending().await
 }
 
 fn config(name: &str, shape: &RunParameters, join: Option<RawJoin>) -> RawConfig {
