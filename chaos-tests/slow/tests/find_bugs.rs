@@ -92,6 +92,7 @@ fn run(fuzz: &Path, bug: &Bug, seed: u64) -> Option<String> {
     let name = bug.name;
     let output = Command::new(fuzz)
         .args(["--json", "--seed", &seed.to_string()])
+        .args(bug.scenario)
         .env("MINTMARK_BUG", name)
         .stdin(Stdio::null())
         .output()
@@ -125,6 +126,14 @@ fn no_bug_is_active_by_default() {
     let (fuzz, _) = executables();
     let output = Command::new(fuzz).args(["--seed", "2"]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn every_scenario_passes_without_its_bug() {
+    for bug in BUGS.iter().filter(|bug| bug.scenario.is_some()) {
+        let property = run(&executables().0, &Bug { name: "", ..*bug }, bug.seed);
+        assert_eq!(property, None, "{:?}", bug.scenario);
+    }
 }
 
 #[test]

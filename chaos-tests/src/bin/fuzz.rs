@@ -30,6 +30,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use chaos_tests::panics::EXIT_UNDECIDED;
+use chaos_tests::sim::plan::scripts::Script;
 use chaos_tests::sim::plan::{FAULT_KINDS, SimulationPlan};
 use chaos_tests::sim::power_cuts::{self, PowerCut};
 use chaos_tests::sim::run::compromise::{compromise_plan, run_compromise};
@@ -69,6 +70,9 @@ struct Arguments {
     /// With --seed: remove a compromised server while a node is offline.
     #[arg(long, requires = "seed", conflicts_with = "calm")]
     compromise: bool,
+    /// With --seed: run a fixed schedule instead of the seed's faults and actions.
+    #[arg(long, requires = "seed", conflicts_with_all = ["calm", "compromise"])]
+    script: Option<Script>,
     /// Of one run: print one line of JSON.
     #[arg(long, requires = "one", hide = true)]
     json: bool,
@@ -199,6 +203,8 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
         plan.without_faults()
     } else if arguments.compromise {
         compromise_plan(plan.shape.seed)
+    } else if let Some(script) = arguments.script {
+        script.plan(plan.shape.seed)
     } else {
         plan
     };

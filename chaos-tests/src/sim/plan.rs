@@ -6,6 +6,7 @@
 //! `run` executes the plan.
 
 pub mod roles;
+pub mod scripts;
 mod service;
 
 use std::time::Duration;

@@ -9,6 +9,15 @@ pub struct Bug {
     pub properties: &'static [&'static str],
     /// A seed that does.
     pub seed: u64,
+    /// The simulator's option for a directed scenario, if random histories rarely reveal it.
+    pub scenario: Option<&'static str>,
+}
+
+impl Bug {
+    const fn with(mut self, scenario: &'static str) -> Self {
+        self.scenario = Some(scenario);
+        self
+    }
 }
 
 const fn bug(
@@ -22,6 +31,7 @@ const fn bug(
         meaning,
         properties,
         seed,
+        scenario: None,
     }
 }
 
@@ -45,7 +55,7 @@ const TAKEN_BACK: &str = "what is taken back is gone within a second";
 
 #[rustfmt::skip]
 /// All of them.
-pub const BUGS: [Bug; 39] = [
+pub const BUGS: [Bug; 40] = [
     // The log, and what is made of it.
     bug("log-not-synced", "Log entries are acknowledged without a sync.",
         &[EQUAL_STATE, NO_PROCESS_ENDS, HEALS, LEADERS_HAVE_ALL], 1),
@@ -69,7 +79,7 @@ pub const BUGS: [Bug; 39] = [
     bug("ban-ignored", "The state accepts what a banned agent asks for.",
         &["banned agents get nothing", AS_REGISTERED, REACHES], 19),
     bug("deletion-ignored", "The state accepts what is asked for by an entry that was deleted.",
-        &[DELETED], 17),
+        &[DELETED], 1).with("--script=racing-deletions"),
     bug("token-not-consumed", "The key that consumes a join token is remembered neither with the token nor with the agent.",
         &["a token admits one key"], 3),
     // Only some seeds have secrets.
@@ -83,9 +93,11 @@ pub const BUGS: [Bug; 39] = [
     bug("revoked-kept", "A revoked authority stays in the bundle.",
         &["what is revoked is gone within a second", REACHES], 8),
     bug("active-revoked", "The authority that signs is revoked before another took its place.",
-        &["authorities go forward"], 49),
+        &["authorities go forward"], 1).with("--script=early-revocation"),
     bug("removed-key-kept", "The authorities that a removed server knew go on signing.",
         &[HEALS], 193),
+    bug("compromise-waits-for-all", "The replacement of stolen keys waits for a node that is offline.",
+        &["stolen keys leave the fleet within five minutes"], 2).with("--compromise"),
     // Operators.
     bug("scope-by-letters", "A scope holds every path that begins with the same letters.",
         &[IN_ROLES], 25),
@@ -116,7 +128,7 @@ pub const BUGS: [Bug; 39] = [
     bug("doubt-ignored", "An agent whose bundle verifies no server does not ask what to trust.",
         &[HEALS, "what a tainted authority signed is replaced", REACHES, RESUMES], 6),
     bug("older-update-taken", "The agent does not say what it has seen, and takes what is older.",
-        &["agents never go back"], 123),
+        &["agents never go back"], 1).with("--script=stale-server"),
     bug("key-in-clear", "The agent's cache is written to disk unencrypted.",
         &["keys stay off disks"], 2),
     // The guarantees of service. Each of these restores the behaviour of release 0.4.
@@ -125,9 +137,9 @@ pub const BUGS: [Bug; 39] = [
     bug("envoy-keeps-partner", "SDS reports a deleted federation with an error, so Envoy keeps the bundle.",
         &[REACHES], 101),
     bug("unchecked-is-no-match", "The selectors of an attestor that does not respond count as absent.",
-        &["only a withdrawal takes an identity away"], 28),
+        &["only a withdrawal takes an identity away"], 1).with("--script=attestor-outage"),
     bug("backoff-outlasts-outage", "An agent keeps backing off after its server has regained the quorum.",
-        &[RESUMES], 18),
+        &[RESUMES], 1).with("--script=quorum-returns"),
     bug("proxy-connection-kept", "A server without a quorum keeps the connections of Istio's proxies.",
         &["a server that cannot issue releases its proxies"], 10),
     bug("doctor-trusts-members", "`doctor` assumes that every reachable server issues.",

@@ -1,0 +1,111 @@
+//! Short, fixed schedules for situations that random plans rarely reach. The seed decides only the timing.
+
+use std::time::Duration;
+
+use super::FaultTarget::{Agent, AllServers, Server};
+use super::PlannedFaultKind::{Attestor, CutFromPeers, Isolate, ReachesOnly, Restart, SlowDisk};
+use super::{OperatorAction, PlannedFault, PlannedFaultKind, SimulationPlan};
+use crate::sim::local_faults::AttestorFault;
+use crate::sim::power_cuts::power_cut_script;
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub enum Script {
+    /// An agent restarts, and reaches only a server that is behind its cache.
+    StaleServer,
+    /// The quorum returns long after the SVIDs expired, and the agents cannot switch servers.
+    QuorumReturns,
+    /// An operator tries to revoke a tainted authority while an offline node delays its successor.
+    EarlyRevocation,
+    /// A workload attestor is down for several renewals.
+    AttestorOutage,
+    /// Entries are deleted while their SVIDs are being reissued.
+    RacingDeletions,
+}
+
+impl Script {
+    pub fn plan(self, seed: u64) -> SimulationPlan {
+        let only = |agent, server| ReachesOnly {
+            who: Agent(agent),
+            server,
+        };
+        let (faults, actions) = match self {
+            Self::StaleServer => (
+                vec![
+                    (0, 14, CutFromPeers(Server(3))),
+                    (8, 14, only(1, 3)),
+                    (8, 9, Restart(Agent(1))),
+                ],
+                vec![(1, 1, OperatorAction::CreateEntry { agent: 1, user: 0 })],
+            ),
+            Self::QuorumReturns => (
+                vec![
+                    (0, 85, only(1, 1)),
+                    (0, 85, only(2, 2)),
+                    (8, 70, CutFromPeers(AllServers)),
+                ],
+                vec![],
+            ),
+            Self::EarlyRevocation => (
+                vec![(0, 4, Isolate(Server(3))), (0, 4, Isolate(Agent(2)))],
+                vec![
+                    (1, 1, OperatorAction::Taint { old: false }),
+                    (2, 1, OperatorAction::Revoke),
+                ],
+            ),
+            Self::AttestorOutage => {
+                let (who, fault) = (Agent(1), AttestorFault::Down);
+                (vec![(0, 20, Attestor { who, fault })], vec![])
+            }
+            Self::RacingDeletions => {
+                let (who, max_ms) = (AllServers, 100);
+                (
+                    vec![(0, 24, SlowDisk { who, max_ms })],
+                    (0..24).step_by(3).flat_map(racing_deletion).collect(),
+                )
+            }
+        };
+        let mut plan = scripted_plan(seed, faults, actions);
+        if matches!(self, Self::StaleServer) {
+            // The server's own SVID must outlast the partition.
+            plan.shape.svid_ttl_seconds = 60;
+        }
+        plan
+    }
+}
+
+/// The update makes the agent request an SVID just as the deletion is committed.
+fn racing_deletion(at: u64) -> [(u64, u32, OperatorAction); 3] {
+    [
+        (at, 1, OperatorAction::CreateEntry { agent: 1, user: 0 }),
+        (at + 2, 1, OperatorAction::UpdateEntry { ttl_seconds: 6 }),
+        (at + 2, 2, OperatorAction::DeleteEntry),
+    ]
+}
+
+/// Times are in seconds. A fault has a start and an end, and an action has a time and a server.
+fn scripted_plan(
+    seed: u64,
+    faults: Vec<(u64, u64, PlannedFaultKind)>,
+    actions: Vec<(u64, u32, OperatorAction)>,
+) -> SimulationPlan {
+    let seconds = Duration::from_secs;
+    let mut shape = power_cut_script().shape;
+    (shape.seed, shape.spares) = (seed, 0);
+    // Renewals and rotations make agents reconnect, which would end the situation.
+    (shape.agent_ttl_seconds, shape.ca_ttl_seconds) = (Some(600), 3_600);
+    shape.chaos = seconds(faults.iter().map(|(_, end, _)| *end).max().unwrap_or(0));
+    let faults = faults.into_iter().map(|(start, end, fault)| PlannedFault {
+        at: seconds(start),
+        duration: seconds(end - start),
+        fault,
+    });
+    let actions = actions
+        .into_iter()
+        .map(|(at, server, action)| (seconds(at), server, action));
+    SimulationPlan {
+        shape,
+        faults: faults.collect(),
+        operator_actions: actions.collect(),
+        power_cut: None,
+    }
+}
