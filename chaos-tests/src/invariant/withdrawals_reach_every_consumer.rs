@@ -16,7 +16,7 @@ const HEALTHY_LIMIT: Duration = Duration::from_secs(1);
 /// How long after the last fault a cluster counts as healthy.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// How long a stream holds back a withdrawal while one of its SVIDs is being replaced.
-const HOLD_LIMIT: Duration = Duration::from_secs(4);
+const HOLD_LIMIT: Duration = Duration::from_millis(500);
 
 pub struct WithdrawalsReachEveryConsumer;
 

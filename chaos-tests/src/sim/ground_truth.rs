@@ -23,6 +23,8 @@ const SLOW_LINKS_EXTENSION: Duration = Duration::from_secs(2);
 const UNUSABLE_SERVER_EXTENSION: Duration = Duration::from_secs(3);
 /// How long an attempt may hang after its packets were dropped.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+/// What a silent server can cost a node that first needs a new bundle and a new SVID of its own.
+const SILENT_SERVER_EXTENSION: Duration = Duration::from_secs(10);
 /// How long an outage may last before `doctor` must report it.
 pub const FINDING_LIMIT: Duration = Duration::from_secs(30);
 /// How long servers may take to report a node whose packets are dropped.
@@ -119,13 +121,13 @@ impl GroundTruth {
         Some(since.max(node.connected_since?) + FAILOVER_LIMIT + slow_links + further_servers)
     }
 
-    /// Like `failover_deadline`, for an SVID. Its request may hang on any server that was silent.
+    /// Like `failover_deadline`, for an SVID. Any server that was silent may delay its request.
     pub fn issuance_deadline(&self, node: &str, since: Duration) -> Option<Duration> {
         let truth = self.nodes.get(node)?;
         let since = since.max(truth.connected_since?);
         let hangs_until = truth
             .any_server_silent_at
-            .map(|at| at.min(since) + ATTEMPT_TIMEOUT);
+            .map(|at| at.min(since) + SILENT_SERVER_EXTENSION);
         self.failover_deadline(node, since.max(hangs_until.unwrap_or_default()))
     }
 
