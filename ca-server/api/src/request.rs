@@ -315,7 +315,7 @@ impl RequestGuard {
     /// instead, unless it last attested within `grace`.
     ///
     /// # Errors
-    /// Returns [`ApiError::MustReattest`] otherwise.
+    /// Returns `ApiError::MustReattest` otherwise.
     pub fn check_may_renew_without_attesting(
         &self,
         agent: &SpiffeId,
@@ -389,7 +389,7 @@ impl RequestGuard {
     /// their current state and try another server.
     ///
     /// # Errors
-    /// Returns [`ApiError::StaleState`] after [`LEADER_SILENCE_MAX`] without a quorum.
+    /// Returns `ApiError::StaleState` after [`LEADER_SILENCE_MAX`] without a quorum.
     pub fn check_fresh(&self) -> Result<(), ApiError> {
         Self::fresh_within(self.consensus.time_since_quorum(), LEADER_SILENCE_MAX)
     }
@@ -397,7 +397,7 @@ impl RequestGuard {
     /// Checks that this server's state is fresh enough to determine whether the permit's role has been revoked.
     ///
     /// # Errors
-    /// Returns [`ApiError::StaleState`] after one second without a quorum.
+    /// Returns `ApiError::StaleState` after one second without a quorum.
     pub fn check_roles_fresh(&self, permit: &Permit) -> Result<(), ApiError> {
         match permit.is_granted_by_role() {
             // This limit is not relaxed for distant servers.
@@ -459,7 +459,7 @@ impl RequestGuard {
     /// error. This is not required for safety, since `Consensus::propose` checks every command.
     ///
     /// # Errors
-    /// Returns [`ApiError::Refused`] with upgrade instructions.
+    /// Returns `ApiError::Refused` with upgrade instructions.
     pub fn check_cluster_format(&self, min_format: u32) -> Result<(), ApiError> {
         let present = self.consensus.read(State::format_version);
         if present >= min_format {

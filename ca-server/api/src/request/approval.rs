@@ -55,7 +55,7 @@ impl RequestGuard {
     /// command must use the returned proposer.
     ///
     /// # Errors
-    /// [`ApiError::ApprovalNeeded`] while approval is pending.
+    /// `ApiError::ApprovalNeeded` while approval is pending.
     pub async fn authorize_once(
         &self,
         proposer: Proposer,
@@ -127,7 +127,7 @@ impl RequestGuard {
     /// Opens a request unless an earlier call already did, and returns it if it has been approved.
     ///
     /// # Errors
-    /// Returns [`ApiError::ApprovalNeeded`] while the request is open, and [`ApiError::RequestEnded`] if it was closed
+    /// Returns `ApiError::ApprovalNeeded` while the request is open, and `ApiError::RequestEnded` if it was closed
     /// without being executed.
     pub async fn open_request(
         &self,

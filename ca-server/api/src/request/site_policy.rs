@@ -25,7 +25,7 @@ impl RequestGuard {
     /// approvals to the state.
     ///
     /// # Errors
-    /// [`ApiError::PolicyDenied`], or [`ApiError::PolicyFailed`] if evaluation fails.
+    /// `ApiError::PolicyDenied`, or `ApiError::PolicyFailed` if evaluation fails.
     pub async fn evaluate_site_policy(
         &self,
         proposer: Proposer,
