@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde::Deserialize;
 
 use super::cluster::current_uid;
@@ -215,14 +217,17 @@ impl Drop for DevCluster {
 /// Sends a signal (`KILL`, `TERM`, `INT`, `HUP`) to a process. One that is killed takes a moment to die, in which it
 /// still takes connections; that moment is waited for.
 pub fn send_signal(pid: u32, name: &str) {
-    let _ = Command::new("kill")
-        .arg(format!("-{name}"))
-        .arg(pid.to_string())
-        .status();
     if name == "KILL" {
+        // Starting a program takes long enough to miss the moment.
+        let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
         wait::wait_until("the process is dead", Duration::from_secs(10), || {
             is_dead(pid).then_some(())
         });
+    } else {
+        let _ = Command::new("kill")
+            .arg(format!("-{name}"))
+            .arg(pid.to_string())
+            .status();
     }
 }
 

@@ -74,7 +74,8 @@ impl DaemonCluster {
     pub fn start_until(&mut self, name: &str, moment: &KillMoment) {
         let has_come = moment.watch(self.directory(), name);
         self.start(name);
-        self.kill_when(name, moment, has_come, |_| {});
+        let is_killed = self.kill_when(name, moment, has_come, |_| {});
+        assert!(is_killed, "{name} at {moment:?}\n{}", self.log_of(name));
     }
 
     /// Kills a daemon that runs at the moment, calling `provoke` again and again until then.
@@ -82,8 +83,19 @@ impl DaemonCluster {
     /// # Panics
     /// If the moment never arrives, or the daemon exits first.
     pub fn kill_at(&mut self, name: &str, moment: &KillMoment, provoke: impl FnMut(&mut Self)) {
+        let is_killed = self.try_kill_at(name, moment, provoke);
+        assert!(is_killed, "{name} at {moment:?}\n{}", self.log_of(name));
+    }
+
+    /// Like [`Self::kill_at`], but returns whether the daemon was killed.
+    pub fn try_kill_at(
+        &mut self,
+        name: &str,
+        moment: &KillMoment,
+        provoke: impl FnMut(&mut Self),
+    ) -> bool {
         let has_come = moment.watch(self.directory(), name);
-        self.kill_when(name, moment, has_come, provoke);
+        self.kill_when(name, moment, has_come, provoke)
     }
 
     fn kill_when(
@@ -92,7 +104,7 @@ impl DaemonCluster {
         moment: &KillMoment,
         has_come: Box<dyn Fn() -> bool + Send>,
         mut provoke: impl FnMut(&mut Self),
-    ) {
+    ) -> bool {
         let (pid, begin) = (self.pid(name), Instant::now());
         let gives_up = &AtomicBool::new(false);
         let status = std::thread::scope(|scope| {
@@ -120,8 +132,10 @@ impl DaemonCluster {
             status.filter(|_| killer.join().unwrap())
         });
         let signal = status.and_then(|status| status.signal());
-        let log = self.log_of(name);
-        assert_eq!(signal, Some(SIGKILL), "{name} at {moment:?}\n{log}");
-        eprintln!("{name} died at {moment:?} after {:?}", begin.elapsed());
+        eprintln!(
+            "{name} at {moment:?}: {status:?} after {:?}",
+            begin.elapsed()
+        );
+        signal == Some(SIGKILL)
     }
 }

@@ -75,12 +75,16 @@ fn an_agent_that_is_killed_while_it_attests_does_so_with_the_same_token() {
 #[test]
 fn an_agent_that_is_killed_while_it_is_banned_serves_nothing_afterwards() {
     let mut cluster = cluster();
-    let vanishes = |file: &str| KillMoment::Vanishes(file.to_owned());
-    for (name, moment) in [
-        ("agent-1", vanishes("data/agent-1/cache.sealed")),
-        ("agent-2", appears("data/agent-2/denied.json")),
-        ("agent-3", vanishes("keys/agent-3/agent.key")),
-    ] {
+    let mut kills = 0;
+    // A banned agent exits within milliseconds. If it does so before the signal, the next agent repeats that moment.
+    for attempt in 1..=15 {
+        let name = &format!("agent-{attempt}");
+        let moment = match kills {
+            0 => KillMoment::Vanishes(format!("data/{name}/cache.sealed")),
+            1 => appears(&format!("data/{name}/denied.json")),
+            2 => KillMoment::Vanishes(format!("keys/{name}/agent.key")),
+            _ => break,
+        };
         let id = cluster.start_new_agent(name);
         let workload = SvidCollector::follow(&cluster.socket(name));
         wait::wait_until("the workload has an SVID", WAIT_MAX, || {
@@ -91,9 +95,10 @@ fn an_agent_that_is_killed_while_it_is_banned_serves_nothing_afterwards() {
         wait::wait_until("the cache is kept", WAIT_MAX, || {
             cache.exists().then_some(())
         });
-        cluster.kill_at(name, &moment, |cluster| {
+        let is_killed = cluster.try_kill_at(name, &moment, |cluster| {
             cluster.run_json(&["agent", "ban", &id]);
         });
+        kills += u32::from(is_killed);
         cluster.ledger.banned.insert(id);
         // It may not come back, however often somebody starts it.
         for _ in 0..2 {
@@ -107,4 +112,5 @@ fn an_agent_that_is_killed_while_it_is_banned_serves_nothing_afterwards() {
         cluster.ledger.add_svids(workload.collected_svids());
         cluster.check_guarantees(&[SERVER]);
     }
+    assert_eq!(kills, 3, "the agents kept exiting before the signal");
 }
