@@ -319,7 +319,7 @@ impl<S: ReplicatedState> Consensus<S> {
     pub fn refresh_member_health(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
         let mut others = self.reachable_members();
         others.remove(&self.node_id());
-        refresh_health(&self.0.membership, &self.0.member_health, others)
+        refresh_health(&self.0.membership, &self.0.member_health, &others)
     }
 
     /// Returns true if a write to the Raft log has exceeded the stall timeout.
@@ -665,20 +665,31 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 }
 
-fn refresh_health<'a>(
+/// Queries members concurrently, and records each response as it arrives. Returns the members that did not respond.
+fn probe_members<'a>(
     membership: &'a MembershipChanges,
-    health: &'a MemberHealth,
-    members: BTreeSet<NodeId>,
+    members: &BTreeSet<NodeId>,
+    record: impl Fn(NodeId, pb::CompareResponse) + Copy + Send + 'a,
 ) -> BoxFuture<'a, BTreeSet<NodeId>> {
-    let asked = members.into_iter().map(|node| async move {
+    let asked = members.iter().copied().map(|node| async move {
         let Some(answer) = membership.ask(node).await else {
             return Some(node);
         };
-        health.record_health(node, answer.health);
+        record(node, answer);
         None
     });
     let answers = join_all(asked);
     Box::pin(async move { answers.await.into_iter().flatten().collect() })
+}
+
+fn refresh_health<'a>(
+    membership: &'a MembershipChanges,
+    health: &'a MemberHealth,
+    members: &BTreeSet<NodeId>,
+) -> BoxFuture<'a, BTreeSet<NodeId>> {
+    probe_members(membership, members, move |node, answer| {
+        health.record_health(node, answer.health);
+    })
 }
 
 fn probe_formats<'a>(
@@ -686,15 +697,14 @@ fn probe_formats<'a>(
     formats: &'a MemberFormatVersions,
     members: BTreeSet<NodeId>,
 ) -> BoxFuture<'a, Option<u32>> {
-    let asked = members.into_iter().map(|node| async move {
-        let answer = membership.ask(node).await?;
+    let unresponsive = probe_members(membership, &members, move |node, answer| {
         formats.record_format_version(node, answer.format);
-        Some(node)
     });
-    let answers = join_all(asked);
     Box::pin(async move {
-        let answered: Option<Vec<NodeId>> = answers.await.into_iter().collect();
-        formats.common_format_version(answered?.into_iter())
+        if !unresponsive.await.is_empty() {
+            return None;
+        }
+        formats.common_format_version(members.into_iter())
     })
 }
 

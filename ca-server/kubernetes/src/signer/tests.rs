@@ -36,6 +36,13 @@ async fn cluster() -> TestCluster {
     cluster
 }
 
+async fn cluster_with_entry(selector: &str) -> TestCluster {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster.create("web", "/nodes", "/web", &[selector]).await;
+    cluster
+}
+
 async fn answer(cluster: &TestCluster) -> Value {
     let found = |request: &Value| request.get("status").cloned();
     let waiting = cluster.objects.wait_for(ALL, found);
@@ -135,11 +142,7 @@ async fn a_pod_whose_entry_comes_just_after_its_request_gets_no_warning() {
 
 #[tokio::test(start_paused = true)]
 async fn a_pod_is_told_that_the_agent_of_its_node_is_banned() {
-    let cluster = cluster().await;
-    cluster.name_nodes().await;
-    cluster
-        .create("web", "/nodes", "/web", &["k8s:sa:web"])
-        .await;
+    let cluster = cluster_with_entry("k8s:sa:web").await;
     let agent = cluster.ban_node("node-uid").await;
 
     cluster.objects.put(POD_PATH, pod());
@@ -170,11 +173,7 @@ async fn only_what_can_never_pass_is_denied() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_does_not_fit_its_pod_gets_nothing() {
-    let cluster = cluster().await;
-    cluster.name_nodes().await;
-    cluster
-        .create("web", "/nodes", "/web", &["k8s:ns:shop"])
-        .await;
+    let cluster = cluster_with_entry("k8s:ns:shop").await;
     cluster.objects.put(POD_PATH, pod());
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     for (field, value) in [
@@ -195,11 +194,7 @@ async fn a_request_that_does_not_fit_its_pod_gets_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_pod_can_renew_after_a_revocation_but_not_after_its_entry_is_deleted() {
-    let cluster = cluster().await;
-    cluster.name_nodes().await;
-    cluster
-        .create("web", "/nodes", "/web", &["k8s:sa:web"])
-        .await;
+    let cluster = cluster_with_entry("k8s:sa:web").await;
     cluster.objects.put(POD_PATH, pod());
     assert!(request_chain(&cluster).await.is_some());
     cluster.revoke_active_authority().await;

@@ -73,16 +73,15 @@ pub(super) fn pod_notices(
             }
         }
         RootChange::Forced => {
-            let until = last_expiry;
             if !proxy_ttl.is_zero() {
                 let text = format!(
-                    "it keeps its current roots and certificates until its next renewal, by {until} at the latest, \
+                    "it keeps its current roots and certificates until its next renewal, by {last_expiry} at the latest, \
                      and\nconnections between nodes can fail meanwhile. Once the authority is revoked, run\n{RESTART_ZTUNNEL}"
                 );
                 notices.push(("ztunnel", text));
             }
             let text = format!(
-                "pods with Pod Certificates or Istio sidecars keep their current certificates until {until} at the \
+                "pods with Pod Certificates or Istio sidecars keep their current certificates until {last_expiry} at the \
                  latest.\nPeers reject those of a revoked authority: recreate these pods once its successor is active"
             );
             notices.push(("pods", text));
