@@ -96,7 +96,7 @@ impl Traffic {
                             *outcomes.lock().unwrap().failures.entry(error).or_default() += 1;
                         }
                     }
-                    tokio::time::sleep(Duration::from_millis(200)).await;
+                    tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             });
         }
