@@ -23,7 +23,7 @@ const SLOW_LINKS_EXTENSION: Duration = Duration::from_secs(2);
 const UNUSABLE_SERVER_EXTENSION: Duration = Duration::from_secs(3);
 /// How long an attempt may hang after its packets were dropped.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
-/// What a silent server can cost a node that first needs a new bundle and a new SVID of its own.
+/// The maximum delay that an unresponsive server adds if the agent must first refresh its bundle and renew its own SVID.
 const SILENT_SERVER_EXTENSION: Duration = Duration::from_secs(10);
 /// How long an outage may last before `doctor` must report it.
 pub const FINDING_LIMIT: Duration = Duration::from_secs(30);
