@@ -83,6 +83,10 @@ fn agents_and_parents_have_names(dev: &DevCluster) {
         let table = prints(dev, &list, &["PARENT", &format!("  {parent}\n")]);
         assert_eq!(table.lines().count(), 2, "{table}");
     }
+    prints(dev, "entry list --parent-id node/dev", &["/lab/web"]);
+    prints(dev, "audit list --spiffe-id /lab/web", &["entry.create"]);
+    let without_scheme = words("entry list --spiffe-id example.test/lab/web");
+    refused(dev, &without_scheme, 2, "MM-3203");
     prints(dev, "entry list -o wide", &[&format!("{agent} (node/dev)")]);
     let workload = dev.endpoints().workload_spiffe_id;
     prints(

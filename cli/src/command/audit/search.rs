@@ -25,6 +25,7 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::leaf;
 use crate::command::agent::find_agent;
+use crate::command::entry::parents::resolve_parent;
 use crate::command::entry::resolve_entry_id;
 
 /// Maximum number of events whose names are looked up together.
@@ -32,7 +33,7 @@ const BATCH_MAX: usize = 1_000;
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// Show only events for this SPIFFE ID's SVIDs and entries, and the actions that it performed.
+    /// Show only events for this SPIFFE ID's SVIDs and entries, and the actions that it performed. Also accepts /PATH.
     #[arg(long, value_name = "SPIFFE_ID")]
     spiffe_id: Option<String>,
     /// Filter by certificate serial number, in hexadecimal.
@@ -141,6 +142,7 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
     for problem in args.actions.iter().filter_map(|one| unknown_action(one)) {
         print_note(&format!("warning: {problem}"));
     }
+    query.spiffe_id = resolve_parent(&query.spiffe_id, context).await?;
     query.actor = resolve_actor(&query.actor, context).await?;
     query.agent = resolve_agent(&query.agent, context).await?;
     if is_partial_id(&query.entry_id) {

@@ -59,6 +59,11 @@ impl FilterArgs {
             .into_iter()
             .flatten()
         {
+            // `agent list` prints paths without the first slash. A dot or a colon suggests a mistyped SPIFFE ID instead.
+            let first_segment = id.split('/').next().unwrap_or_default();
+            if !first_segment.is_empty() && !first_segment.contains(['.', ':']) {
+                id.insert(0, '/');
+            }
             *id = resolve_parent(id, context).await?;
         }
         let ids = [self.spiffe_id.as_deref(), self.parent_id.as_deref()];
