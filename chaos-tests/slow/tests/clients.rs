@@ -29,8 +29,11 @@ mod openbao;
 mod sign_in;
 mod transparency;
 
+/// The identity provider in the guide for operators.
+pub const OIDC_PROVIDER: &str = "oidc-provider@9.16.1";
+
 /// A folder beside the build output in which this package of npm is installed, such as `oidc-provider@9.16.1`.
-fn npm_folder(package: &str) -> PathBuf {
+pub fn npm_folder(package: &str) -> PathBuf {
     let (name, version) = package.rsplit_once('@').unwrap();
     let short = name.rsplit('/').next().unwrap();
     let folder = binary::target_directory().join(format!("npm-{short}-{version}"));

@@ -18,6 +18,7 @@ mod joins;
 mod key_services;
 mod kills;
 mod kube_apiserver;
+mod manual;
 mod pinned_seeds;
 mod processes;
 mod recovery;

@@ -11,6 +11,8 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser as _};
 use super::Cli;
 use crate::kubectl::PluginCli;
 
+mod code_blocks;
+
 /// Directories and files to scan for commands.
 const SOURCES: [&str; 13] = [
     "benches",
@@ -95,6 +97,7 @@ fn mentions(place: &str, text: &str) -> Vec<CommandMention> {
         let line = line.replace("mintmark -- ", NAME);
         // Shell substitutions.
         let line = line.replace("$(id -u)", "1000");
+        let line = line.replace("\"$TOKEN\"", "TOKEN");
         joined.push_str(&line.replace("\"$KEY\"", "KEY"));
         joined.push('\n');
     }

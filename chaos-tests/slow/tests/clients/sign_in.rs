@@ -13,11 +13,10 @@ use chaos_tests::real_processes::{free_address, wait};
 
 use serde_json::{Value, json};
 
-use super::npm_folder;
+use super::{OIDC_PROVIDER, npm_folder};
 
 const GUIDE: &str = "docs/guides/operators.md";
 const HEADING: &str = "2. An identity provider";
-const PACKAGE: &str = "oidc-provider@9.16.1";
 /// Whom the guide for delegation has as an example.
 const EXAMPLE_PERSON: &str =
     "spiffe://example.org/mintmark/operator/5b0e6f7a8b9c4d51a8f2660e9d4b1c0d";
@@ -37,7 +36,7 @@ impl Drop for Provider {
 
 /// Starts the provider of the guide.
 pub fn provider() -> Provider {
-    let folder = npm_folder(PACKAGE);
+    let folder = npm_folder(OIDC_PROVIDER);
     let files = Guide::read(GUIDE).files(HEADING);
     std::fs::write(folder.join("provider.mjs"), &files["provider.mjs"]).unwrap();
     let issuer = format!("http://{}", free_address::free_address());
