@@ -1,3 +1,5 @@
+# Paths that start with docs/ refer to the source repository.
+
 # Name of the trust domain, such as example.org. It cannot be changed after the first server has started.
 trustDomain: ""
 
