@@ -8,7 +8,9 @@ use std::time::Duration;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::any::to_any;
 use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
-use mintmark_runtime::grpc::status::is_certificate_rejected;
+use mintmark_runtime::grpc::status::{
+    is_certificate_rejected, is_server_without_certificate, is_unknown_authority,
+};
 use prost::{Message, Name};
 use tonic::{Code, Status};
 
@@ -67,6 +69,15 @@ pub fn is_svid_rejected(status: &Status) -> bool {
     )
 }
 
+/// Returns true if one side may not recognize the other's authority, because it has missed a rotation or revocation.
+/// A signed statement shows which side is out of date.
+#[must_use]
+pub fn may_disagree_on_authorities(status: &Status) -> bool {
+    is_unknown_authority(status)
+        || is_svid_unverifiable(status)
+        || may_have_rejected_handshake(status) && !is_server_without_certificate(status)
+}
+
 /// Returns true if the server could not verify the agent's SVID, for example because it trusts a different set of
 /// authorities.
 #[must_use]
@@ -76,8 +87,7 @@ pub fn is_svid_unverifiable(status: &Status) -> bool {
 
 /// Returns true if the server may have rejected the agent's SVID during the handshake. In TLS 1.3 the client considers
 /// the handshake complete by then, and its first write may reset the connection before it has read the alert.
-#[must_use]
-pub fn may_have_rejected_handshake(status: &Status) -> bool {
+fn may_have_rejected_handshake(status: &Status) -> bool {
     let is_from_transport = std::error::Error::source(status).is_some();
     is_certificate_rejected(status)
         || is_from_transport && matches!(status.code(), Code::Unknown | Code::Cancelled)
@@ -302,6 +312,7 @@ pub(crate) mod tests {
         let error = crate::issuer::IssueError::from_status(&status, id);
         assert!(error.is_temporary(), "{error}");
         assert!(error.message.contains("quorum"), "{error}");
+        assert!(!may_disagree_on_authorities(&status));
     }
 
     #[test]

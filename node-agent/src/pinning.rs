@@ -30,7 +30,7 @@ use self::saved_statement::SavedTrustStatement;
 use crate::{
     code,
     grpc_status::overload_delay,
-    server_client::{CallFailure, ServerClient},
+    server_client::{CallFailure, OUTAGE_RETRY_MAX, ServerClient},
     server_tls::ClientTls,
     trust::{BundleUpdateOutcome, ServerTrust},
 };
@@ -40,7 +40,8 @@ mod saved_statement;
 /// Number of consecutive failures between attempts to refetch the bundle.
 const RECHECK_AFTER_FAILURES: u32 = 5;
 /// The bundle is also refetched after a delay this long, since authorities may have rotated and the request is cheap.
-const RECHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
+/// Every delay of a long outage qualifies.
+const RECHECK_AFTER_PAUSE: Duration = OUTAGE_RETRY_MAX.checked_div(2).unwrap();
 
 /// Minimum delay before retrying a shed request, regardless of the retry hint.
 const SHED_RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -208,6 +209,36 @@ impl PinnedTrustDomainKey {
         tracing::info!("updated the bundle from a statement signed by the trust-domain key");
         trust.save().await;
         Ok(())
+    }
+
+    /// Like [`Self::fetch_newer_bundle`], but asks only one server. Returns true if the bundle has changed.
+    pub async fn fetch_newer_bundle_from(
+        &self,
+        server: Address,
+        trust: &ServerTrust,
+        min_epoch_and_sequence: (u64, u64),
+    ) -> bool {
+        let Some(pin) = self.pin() else { return false };
+        match self
+            .unverified_statement(server, pin, min_epoch_and_sequence)
+            .await
+        {
+            Ok(statement)
+                if trust.update(Arc::clone(&statement.trust)) == BundleUpdateOutcome::New =>
+            {
+                tracing::info!(
+                    "updated the bundle from a statement signed by the trust-domain key"
+                );
+                self.remember(&statement).await;
+                trust.save().await;
+                true
+            }
+            Ok(_) => false,
+            Err(error) => {
+                tracing::debug!(%error, "failed to get a usable statement");
+                false
+            }
+        }
     }
 
     /// Requests a statement from an unverified server. A shed request is retried on the same connection, which saves

@@ -39,7 +39,7 @@ use crate::{
     code,
     grpc_status::{
         SVID_SUPERSEDED_CODE, agent_denial, is_svid_rejected, is_svid_unverifiable,
-        mintmark_error_code, overload_delay,
+        may_disagree_on_authorities, mintmark_error_code, overload_delay,
     },
     metrics::Metrics,
     pinning::{BundleRecheck, PinnedTrustDomainKey},
@@ -206,10 +206,11 @@ impl UpdateStream {
                     if backoff.consecutive_failures() == 3 {
                         tell_silence(&status);
                     }
-                    // One side does not recognize the other's authority and may have missed a rotation. A signed
-                    // statement shows which side is out of date.
-                    let is_doubtful =
-                        is_unknown_authority(&status) || is_svid_unverifiable(&status);
+                    // An open stream is past its handshake, so a reset only means that its server has failed.
+                    let is_doubtful = match was_open {
+                        true => is_svid_unverifiable(&status),
+                        false => may_disagree_on_authorities(&status),
+                    };
                     doubt.record_failure(is_doubtful, backoff.consecutive_failures(), delay);
                     // Servers reject an agent whose authority was revoked while it was disconnected.
                     let suspects =
@@ -353,11 +354,6 @@ impl UpdateStream {
         }
     }
 
-    /// Fetches a bundle signed by the pinned trust-domain key. Returns true if it is new.
-    async fn learned_trust(&self) -> bool {
-        self.fetch_trust().await.is_ok()
-    }
-
     async fn fetch_trust(&self) -> Result<(), StatementError> {
         let told = self
             .pinned_trust_domain_key
@@ -372,7 +368,7 @@ impl UpdateStream {
     /// Sends the previous epoch's last statement to restored servers, so that they can recover lost authorities.
     async fn show_past(&mut self, epoch: u64) {
         self.last_statement_sent_epoch = epoch;
-        self.learned_trust().await;
+        self.fetch_trust().await.ok();
     }
 
     /// Resets the agent if its cluster has been replaced, since the new servers would otherwise always appear to be
@@ -752,7 +748,7 @@ fn judge(server: &Address, status: &Status) -> CallFailure {
         CallFailure::NeedsConfirmation
     } else if is_svid_rejected(status) || overload_delay(status).is_some() {
         CallFailure::RequestRejected
-    } else if is_unknown_authority(status) {
+    } else if may_disagree_on_authorities(status) {
         CallFailure::UnverifiedServer
     } else {
         CallFailure::ServerUnavailable

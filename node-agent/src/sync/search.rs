@@ -11,17 +11,14 @@ use std::{collections::BTreeMap, pin::Pin, task::Poll, time::Duration};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use mintmark_identity::entropy::draw_u64;
 use mintmark_proto::mintmark::agent::v1::server_message::Body;
-use mintmark_runtime::{
-    backoff::Backoff, grpc::status::is_unknown_authority, network::Address,
-    sleep::sleep_until_or_forever,
-};
+use mintmark_runtime::{backoff::Backoff, network::Address, sleep::sleep_until_or_forever};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
 use super::{OpenStream, UpdateStream};
 use crate::{
     cache::state::AgentDenial,
-    grpc_status::{agent_denial, is_svid_rejected, may_have_rejected_handshake, overload_delay},
+    grpc_status::{agent_denial, is_svid_rejected, may_disagree_on_authorities, overload_delay},
     server_client::{Connection, OUTAGE_RETRY_MAX},
 };
 
@@ -53,6 +50,8 @@ enum ProbeOutcome {
     Denied(AgentDenial),
     /// The agent and the server may not trust the same authorities.
     Unverified,
+    /// The server's signed statement has replaced the agent's bundle.
+    NewBundle,
     /// The server asked the agent not to retry before this time.
     Overloaded(Address, Instant),
     Unusable,
@@ -154,12 +153,17 @@ impl ServerSearch {
     }
 }
 
+/// Returns true in the rounds that connect through a load balancer again: the first, second, fourth and every eighth.
+const fn is_balancer_round(round: u32) -> bool {
+    round.is_power_of_two() || round.is_multiple_of(8)
+}
+
 impl UpdateStream {
     /// Probes the servers in rounds, until one of them serves or denies the agent.
     async fn seek(self, from: Address, is_silent: bool) -> SearchResult {
         let mut backoff = Backoff::new(START_DELAY, OUTAGE_RETRY_MAX);
         let started_at = Instant::now();
-        let (mut round_at, mut unverified_rounds) = (started_at, 0_u32);
+        let mut round_at = started_at;
         let mut deferred = BTreeMap::<Address, Instant>::new();
         let mut second = self.servers.separate_connection(&from);
         loop {
@@ -172,7 +176,7 @@ impl UpdateStream {
             // another server. It costs a struggling server a handshake, so it is tried sparingly.
             let may_be_broken = is_silent && started_at.elapsed() >= PROBE_TIMEOUT;
             let may_be_balanced = self.servers.may_be_load_balancer(&from)
-                && backoff.consecutive_failures().is_power_of_two();
+                && is_balancer_round(backoff.consecutive_failures());
             if may_be_broken || may_be_balanced {
                 servers.push(from.clone());
             }
@@ -184,17 +188,10 @@ impl UpdateStream {
             match self.probe_all(servers, &second, &mut deferred).await {
                 ProbeOutcome::Healthy(session) => return Ok(session),
                 ProbeOutcome::Denied(denial) => return Err(denial),
-                ProbeOutcome::Unverified => {
-                    unverified_rounds = unverified_rounds.saturating_add(1);
-                    // The address may belong to another cluster, in which case no bundle will ever help.
-                    if unverified_rounds.is_power_of_two() {
-                        self.servers.deprioritize(&from);
-                        if self.learned_trust().await {
-                            backoff.reset();
-                        }
-                    }
-                }
-                ProbeOutcome::Overloaded(..) | ProbeOutcome::Unusable => {}
+                ProbeOutcome::NewBundle => backoff.reset(),
+                ProbeOutcome::Unverified
+                | ProbeOutcome::Overloaded(..)
+                | ProbeOutcome::Unusable => {}
             }
         }
     }
@@ -219,7 +216,13 @@ impl UpdateStream {
                     true => second.clone(),
                     false => self.servers.connection(&address),
                 };
-                self.probe(connection).await
+                match self.probe(connection).await {
+                    ProbeOutcome::Unverified => {
+                        self.servers.deprioritize(from);
+                        self.ask_for_bundle(address).await
+                    }
+                    outcome => outcome,
+                }
             });
             delay += PROBE_STAGGER;
         }
@@ -245,18 +248,34 @@ impl UpdateStream {
                 Some(ProbeOutcome::Overloaded(address, until)) => {
                     deferred.insert(address, until);
                 }
-                Some(ProbeOutcome::Unverified) if deadline.is_none() => {
-                    outcome = ProbeOutcome::Unverified;
+                Some(ProbeOutcome::NewBundle) if deadline.is_none() => {
+                    return ProbeOutcome::NewBundle;
                 }
-                Some(ProbeOutcome::Unverified | ProbeOutcome::Unusable) => {}
+                Some(
+                    ProbeOutcome::NewBundle | ProbeOutcome::Unverified | ProbeOutcome::Unusable,
+                ) => {}
             }
         }
     }
 
+    /// Asks in every round, since an authority can be revoked at any time. The other servers are not asked, so an address
+    /// that belongs to another cluster costs them nothing.
+    async fn ask_for_bundle(&self, server: Address) -> ProbeOutcome {
+        let (limit, pinned) = (self.probe_timeout(&server), &self.pinned_trust_domain_key);
+        let fetch = pinned.fetch_newer_bundle_from(server, &self.trust, self.seen());
+        match timeout(limit, fetch).await {
+            Ok(true) => ProbeOutcome::NewBundle,
+            Ok(false) | Err(_) => ProbeOutcome::Unverified,
+        }
+    }
+
+    fn probe_timeout(&self, server: &Address) -> Duration {
+        PROBE_TIMEOUT + self.servers.round_trip(server).unwrap_or_default() * PROBE_ROUND_TRIPS
+    }
+
     async fn probe(&self, connection: Connection) -> ProbeOutcome {
         let (address, channel) = (connection.address.clone(), connection.channel.clone());
-        let round_trip = self.servers.round_trip(&address).unwrap_or_default();
-        let limit = PROBE_TIMEOUT + round_trip * PROBE_ROUND_TRIPS;
+        let limit = self.probe_timeout(&address);
         let status = match timeout(limit, self.open_if_healthy(connection)).await {
             Ok(Ok(session)) => return ProbeOutcome::Healthy(session),
             Ok(Err(status)) => status,
@@ -277,10 +296,7 @@ impl UpdateStream {
             ProbeOutcome::Denied(denial)
         } else if let Some(delay) = overload_delay(&status) {
             ProbeOutcome::Overloaded(address, Instant::now() + delay)
-        } else if is_unknown_authority(&status)
-            || is_svid_rejected(&status)
-            || may_have_rejected_handshake(&status)
-        {
+        } else if may_disagree_on_authorities(&status) || is_svid_rejected(&status) {
             ProbeOutcome::Unverified
         } else {
             ProbeOutcome::Unusable
@@ -304,5 +320,18 @@ impl UpdateStream {
             Some(Body::Stale(_)) | None => Err(Status::unavailable("the server is out of date")),
             Some(_) => Ok(Box::new(session)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_load_balancer_is_retried_every_eighth_round_however_long_the_search() {
+        let rounds = Vec::from_iter((1..10_000).filter(|round| is_balancer_round(*round)));
+        let gaps = rounds.iter().zip(rounds.iter().skip(1));
+        let longest = gaps.map(|(one, next)| next - one);
+        assert_eq!(longest.max(), Some(8));
     }
 }

@@ -634,7 +634,7 @@ impl Service {
         let bundles = self.world.bundles();
         let now = self.world.clock.now();
         let verified = verify_x509_svid(&info.peer_certificates, &bundles, now, Usage::Client)
-            .map_err(|error| Status::unauthenticated(error.to_string()))?;
+            .map_err(|_| denied("MM-1104"))?;
         Ok(verified.spiffe_id)
     }
 

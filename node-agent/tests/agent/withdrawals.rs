@@ -19,7 +19,7 @@ use tonic::{Code, Streaming};
 
 use crate::{
     broker,
-    fake_server::FakeServer,
+    fake_server::{Authority, FakeServer},
     harness::{Bed, entry, next, within},
     sds::{Envoy, is_placeholder, request},
     workload_api::foreign,
@@ -255,6 +255,69 @@ async fn every_withdrawal_reaches_every_consumer_despite_a_stale_server() {
 async fn every_withdrawal_reaches_every_consumer_despite_a_silent_server() {
     for withdrawal in Withdrawal::ALL {
         check(withdrawal, OwnServer::Silent).await;
+    }
+}
+
+fn revoke_previous_authority(bed: &Bed) {
+    bed.world.with(|inner| {
+        inner.old_anchors.clear();
+        inner.bundle_sequence += 1;
+    });
+    bed.world.republish_bundle();
+}
+
+async fn is_trusted(bed: &Bed, authority: &Authority) -> bool {
+    let stream = bed.client().fetch_x509_bundles(X509BundlesRequest {}).await;
+    let bundles = next(&mut stream.unwrap().into_inner()).await.unwrap();
+    let (bytes, der) = (bundles.encode_to_vec(), authority.x509.certificate_der());
+    bytes.windows(der.len()).any(|part| part == der)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_search_does_not_delay_a_revocation() {
+    let mut bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/apps/a"));
+    let (agent, old) = (bed.start().await, bed.world.authority());
+    let other = bed.world.by_another_server();
+    let second = FakeServer::start(&other).await;
+    bed.config.server_addresses.push(second.address.clone());
+    agent.reload(&bed.config, &bed.config);
+    bed.world.rotate_authority(true);
+    sleep(Duration::from_secs(1)).await;
+
+    other.set_denies(Some("MM-1104"));
+    bed.world.set_stale(true);
+    sleep(Duration::from_secs(100)).await;
+    assert!(is_trusted(&bed, &old).await);
+    revoke_previous_authority(&bed);
+    other.set_denies(None);
+    sleep(Duration::from_secs(5)).await;
+    assert!(!is_trusted(&bed, &old).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_handshake_after_an_outage_reveals_a_revocation() {
+    // The outages end at different points of the agent's retry schedule.
+    for outage in [20, 23, 26, 29].map(Duration::from_secs) {
+        let mut bed = Bed::new().await;
+        bed.world.put_entry(entry("a", "/apps/a"));
+        let (agent, old) = (bed.start().await, bed.world.authority());
+        // A second server stays down. Its failures must not hide the rejection.
+        let down = FakeServer::start(&bed.world).await;
+        bed.config.server_addresses.push(down.address.clone());
+        down.stop().await;
+        agent.reload(&bed.config, &bed.config);
+        bed.world.rotate_authority(true);
+        sleep(Duration::from_secs(15)).await;
+
+        bed.stop_server().await;
+        revoke_previous_authority(&bed);
+        sleep(outage).await;
+        assert!(is_trusted(&bed, &old).await);
+        bed.restart_server().await;
+        sleep(Duration::from_secs(5)).await;
+        assert!(!is_trusted(&bed, &old).await, "{outage:?}");
+        agent.stop().await;
     }
 }
 
