@@ -1,6 +1,6 @@
 //! `mintmark cluster migrate-kek`: requests the migration, and reports each server's result.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::{Args, ValueEnum};
 use mintmark_cli_common::context::Context;
@@ -43,6 +43,23 @@ enum Progress {
     Failed(String),
 }
 
+/// Decides how long to wait for each server. Times count from the start of the migration.
+#[derive(Default)]
+struct Wait {
+    last_reachable: BTreeMap<u64, Duration>,
+}
+
+impl Wait {
+    fn continues(&mut self, node_id: u64, progress: &Progress, now: Duration) -> bool {
+        let last_reachable = self.last_reachable.entry(node_id).or_default();
+        if *progress != Progress::Unreachable {
+            *last_reachable = now;
+        }
+        matches!(progress, Progress::Waiting | Progress::Unreachable)
+            && now < WAIT_MAX.min(*last_reachable + RECONNECT_WAIT)
+    }
+}
+
 pub async fn run(
     client: &mut ClusterClient<Channel>,
     args: &MigrateKekArgs,
@@ -54,16 +71,15 @@ pub async fn run(
     let started =
         send_with_approval(context, "migrate the key-encryption key", request, call).await?;
     let progress = |member: &Member| progress(member, started.requested_at_ms, to_key_services);
-    let started_at = Instant::now();
+    let (started_at, mut wait) = (Instant::now(), Wait::default());
     let members = loop {
         let status = client.get_status(GetStatusRequest {});
         let mut members = send_request("follow the migration", status).await?.members;
         members.retain(|member| started.node_ids.contains(&member.node_id));
-        let is_waiting = members.iter().any(|one| match progress(one) {
-            Progress::Waiting => started_at.elapsed() < WAIT_MAX,
-            Progress::Unreachable => started_at.elapsed() < RECONNECT_WAIT,
-            Progress::Done | Progress::Failed(_) => false,
-        });
+        let mut is_waiting = false;
+        for member in &members {
+            is_waiting |= wait.continues(member.node_id, &progress(member), started_at.elapsed());
+        }
         if !is_waiting {
             break members;
         }
@@ -140,4 +156,20 @@ fn report(members: &[Member], to_key_services: bool, context: &Context) -> Resul
         _: Vec::from_iter(members.iter().map(line)) => label("migrated");
         _: next => label("next");
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_has_time_to_reconnect_whenever_it_becomes_unreachable() {
+        let (mut wait, at) = (Wait::default(), Duration::from_secs);
+        assert!(wait.continues(1, &Progress::Unreachable, at(4)));
+        assert!(wait.continues(2, &Progress::Waiting, at(30)));
+        assert!(!wait.continues(1, &Progress::Unreachable, at(30)));
+        assert!(wait.continues(2, &Progress::Unreachable, at(34)));
+        assert!(!wait.continues(2, &Progress::Unreachable, at(35)));
+        assert!(!wait.continues(3, &Progress::Waiting, WAIT_MAX));
+    }
 }
