@@ -211,34 +211,40 @@ impl PinnedTrustDomainKey {
         Ok(())
     }
 
-    /// Like [`Self::fetch_newer_bundle`], but asks only one server. Returns true if the bundle has changed.
+    /// Like [`Self::fetch_newer_bundle`], but sends one request to one server. `limit` excludes saving the bundle.
+    ///
+    /// # Errors
+    /// Fails if there is no pin, or the server returns no statement that is both valid and new.
     pub async fn fetch_newer_bundle_from(
         &self,
         server: Address,
+        limit: Duration,
         trust: &ServerTrust,
         min_epoch_and_sequence: (u64, u64),
-    ) -> bool {
-        let Some(pin) = self.pin() else { return false };
-        match self
-            .unverified_statement(server, pin, min_epoch_and_sequence)
-            .await
-        {
-            Ok(statement)
-                if trust.update(Arc::clone(&statement.trust)) == BundleUpdateOutcome::New =>
-            {
-                tracing::info!(
-                    "updated the bundle from a statement signed by the trust-domain key"
-                );
-                self.remember(&statement).await;
-                trust.save().await;
-                true
-            }
-            Ok(_) => false,
-            Err(error) => {
-                tracing::debug!(%error, "failed to get a usable statement");
-                false
-            }
+    ) -> Result<(), StatementError> {
+        let Some(pin) = self.pin() else {
+            return Err(StatementError::refused(
+                "the trust-domain key is not pinned",
+            ));
+        };
+        let question = statement::statement_request(&*self.host.entropy, self.kept.to_response());
+        let asked = self.signed_statement(
+            self.unverified(server),
+            question,
+            Some(pin),
+            min_epoch_and_sequence,
+        );
+        let answer = tokio::time::timeout(limit, asked).await;
+        let (statement, _) = answer.map_err(|_| {
+            tonic::Status::deadline_exceeded("the server did not respond in time")
+        })??;
+        if trust.update(Arc::clone(&statement.trust)) != BundleUpdateOutcome::New {
+            return Err(StatementError::BundleUnchanged);
         }
+        tracing::info!("updated the bundle from a statement signed by the trust-domain key");
+        trust.save().await;
+        self.remember(&statement).await;
+        Ok(())
     }
 
     /// Requests a statement from an unverified server. A shed request is retried on the same connection, which saves

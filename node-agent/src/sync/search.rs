@@ -11,7 +11,10 @@ use std::{collections::BTreeMap, pin::Pin, task::Poll, time::Duration};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use mintmark_identity::entropy::draw_u64;
 use mintmark_proto::mintmark::agent::v1::server_message::Body;
-use mintmark_runtime::{backoff::Backoff, network::Address, sleep::sleep_until_or_forever};
+use mintmark_proto::statement::StatementError;
+use mintmark_runtime::{
+    backoff::Backoff, error_text, network::Address, sleep::sleep_until_or_forever,
+};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
@@ -262,11 +265,18 @@ impl UpdateStream {
     /// that belongs to another cluster costs them nothing.
     async fn ask_for_bundle(&self, server: Address) -> ProbeOutcome {
         let (limit, pinned) = (self.probe_timeout(&server), &self.pinned_trust_domain_key);
-        let fetch = pinned.fetch_newer_bundle_from(server, &self.trust, self.seen());
-        match timeout(limit, fetch).await {
-            Ok(true) => ProbeOutcome::NewBundle,
-            Ok(false) | Err(_) => ProbeOutcome::Unverified,
+        let fetch = pinned.fetch_newer_bundle_from(server.clone(), limit, &self.trust, self.seen());
+        let Err(error) = fetch.await else {
+            return ProbeOutcome::NewBundle;
+        };
+        if let StatementError::NoAnswer(status) = &error
+            && let Some(delay) = overload_delay(status)
+        {
+            return ProbeOutcome::Overloaded(server, Instant::now() + delay);
         }
+        let error = error_text::describe_with_causes(&error);
+        tracing::warn!(%server, error, "failed to get a usable statement");
+        ProbeOutcome::Unverified
     }
 
     fn probe_timeout(&self, server: &Address) -> Duration {
