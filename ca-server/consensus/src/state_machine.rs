@@ -6,9 +6,7 @@
 //! - A command that panics stops the server and reports the entry's ID.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{
-    Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
-};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use mintmark_proto::mintmark::raft::v1 as pb;
@@ -16,6 +14,7 @@ use mintmark_runtime::task::{panic_message, without_blocking_priority_tasks};
 use mintmark_state::StatePosition;
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use parking_lot::Mutex;
 use prost::Message;
 use sha2::{Digest, Sha256};
 use thiserror::Error;
@@ -303,7 +302,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             digest.state_sha256 =
                 Some(without_blocking_priority_tasks(|| Sha256::digest(&content)).into());
             let index = meta.last_log_id.map_or(0, |id| id.index);
-            *self.digested() = self.will_be_saved(index).then_some((meta, content));
+            *self.0.digested.lock() = self.will_be_saved(index).then_some((meta, content));
         }
         self.0.digests.record_applied(digest);
     }
@@ -317,14 +316,9 @@ impl<S: ReplicatedState> StateMachine<S> {
         })
     }
 
-    fn digested(&self) -> MutexGuard<'_, Option<(SnapshotMeta, Bytes)>> {
-        let digested = self.0.digested.lock();
-        digested.unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the encoded state for a snapshot, reusing the encoding from the last digest if it is recent.
     fn content(&self) -> Result<(SnapshotMeta, Bytes), StateMachineError> {
-        let lately = self.digested().take().filter(|(meta, _)| {
+        let lately = self.0.digested.lock().take().filter(|(meta, _)| {
             let applied = self.with_core(|core| core.applied).map(|id| id.index);
             let digested = meta.last_log_id.map(|id| id.index);
             let lag = applied.unwrap_or(0).saturating_sub(digested.unwrap_or(0));
@@ -406,7 +400,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         let _applying = self.0.applying.lock().await;
         without_blocking_priority_tasks(|| *self.lock_for_writing() = core);
         self.0.leaves.extend_to(size);
-        *self.digested() = None;
+        *self.0.digested.lock() = None;
         if let Some(mark) = mark {
             self.0.digests.record_snapshot(mark);
         }

@@ -65,7 +65,7 @@ pub enum ProofError {
     },
     /// A node that the proof needs could not be read.
     #[error("cannot read a tree node")]
-    Read(#[source] ReadError),
+    Read(#[from] ReadError),
 }
 
 /// An error verifying a proof.
@@ -80,12 +80,6 @@ pub enum ProofVerifyError {
     /// The computed root differs.
     #[error("the proof does not match the root hash")]
     WrongRoot,
-}
-
-impl From<ReadError> for ProofError {
-    fn from(error: ReadError) -> Self {
-        Self::Read(error)
-    }
 }
 
 /// Computes the root of the first `size` leaves.

@@ -82,13 +82,7 @@ pub enum AuthorityFilterError {
     InvalidPadding,
     /// The header block cannot be decoded.
     #[error("cannot decode the header block")]
-    Hpack(#[source] HpackError),
-}
-
-impl From<HpackError> for AuthorityFilterError {
-    fn from(error: HpackError) -> Self {
-        Self::Hpack(error)
-    }
+    Hpack(#[from] HpackError),
 }
 
 /// Filters the client-to-server bytes of one connection.
