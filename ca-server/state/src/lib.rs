@@ -411,10 +411,11 @@ impl State {
         self.now
     }
 
-    /// Returns the events since `after`, oldest first.
+    /// Like [`Self::events_after`], but with the position of each event.
     ///
     /// # Errors
     /// Returns [`EventsDropped`] if some of the events are no longer retained.
+    #[cfg(feature = "testing")]
     pub fn events_since(
         &self,
         after: StatePosition,
@@ -422,7 +423,7 @@ impl State {
         Ok(self.events.since(after)?.cloned())
     }
 
-    /// The same events, borrowed and without their positions.
+    /// Returns the events since `after`, oldest first.
     ///
     /// # Errors
     /// Returns [`EventsDropped`] if some of the events are no longer retained.

@@ -95,6 +95,7 @@ enum Attachment<'a> {
 impl State {
     /// Lazily iterates over the identities that the holder can obtain, starting with its own and continuing in order of
     /// distance.
+    #[cfg(feature = "testing")]
     pub fn identities_of<'a>(
         &'a self,
         holder: Holder<'_>,

@@ -48,6 +48,7 @@ impl State {
 
     /// Returns the unused join tokens that can be used to obtain the target, ordered by expiry.
     #[must_use]
+    #[cfg(feature = "testing")]
     pub fn join_tokens_to<'a>(&'a self, target: Target<'a>) -> Vec<&'a JoinToken> {
         self.steps_and_tokens_to([target]).1
     }
