@@ -29,21 +29,6 @@ pub fn is_distrusted(state: &State, authority: &Authority) -> bool {
         || state.is_authority_compromised(authority) && !is_pending_or_in_bundle(authority)
 }
 
-/// Returns true if every key that this server held is already marked as compromised, or will be when it has left.
-#[must_use]
-pub fn is_compromise_recorded(state: &State, node_id: u64) -> bool {
-    if let Some(server) = state.server(node_id) {
-        return server.compromised;
-    }
-    // The state keeps no record of former servers, so none of them may have seen a key created after the compromise.
-    let first_successor = state.last_compromise_time().map(|at| Authority {
-        prepared_at_ms: at.unix_millis(),
-        ..Authority::default()
-    });
-    node_id < state.next_server_id()
-        && first_successor.is_some_and(|one| !state.may_authority_key_be_exposed(&one))
-}
-
 /// Returns true if a compromised server may have held the key of the pending CSR.
 #[must_use]
 pub fn is_requested_key_compromised(state: &State) -> bool {

@@ -6,7 +6,7 @@ use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_server::Cluster as _;
 use mintmark_proto::mintmark::raft::v1::{RaiseFormat, command};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
-use mintmark_state::{FORMAT_NEWEST, State};
+use mintmark_state::{FORMAT_GUARDS, FORMAT_NEWEST, State};
 use tonic::Code;
 
 #[tokio::test(start_paused = true)]
@@ -59,8 +59,13 @@ async fn a_removed_server_takes_no_key_along_that_still_signs() {
 
 #[tokio::test(start_paused = true)]
 async fn a_compromise_is_recorded_once_for_the_same_keys() {
+    for format in [FORMAT_GUARDS, FORMAT_NEWEST] {
+        Box::pin(report_compromises(format)).await;
+    }
+}
+
+async fn report_compromises(format: u32) {
     let fixture = TestServer::issuing(false).await;
-    let format = FORMAT_NEWEST;
     fixture
         .apply(command::Body::RaiseFormat(RaiseFormat { format }))
         .await;

@@ -16,8 +16,7 @@ use mintmark_access::proposer::Proposer;
 use mintmark_consensus::{ClockState, Consensus, ProposeError};
 use mintmark_proto::mintmark::cluster::v1::RemoveServerRequest;
 use mintmark_proto::mintmark::raft::v1::{Refusal, RemoveServer, command};
-use mintmark_queries::compromise::is_compromise_recorded;
-use mintmark_state::State;
+use mintmark_state::{FORMAT_ROTATION_DEADLINES, State};
 
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -54,11 +53,12 @@ pub fn remove_server<'a>(
             compromised,
         };
         let body = command::Body::RemoveServer(body);
-        // A second report would replace the new keys too, and change the pin again.
+        // In older formats, `apply()` would treat a second report as a new compromise.
         let is_repeated = compromised
-            && guard
-                .consensus
-                .read(|state| is_compromise_recorded(state, node_id));
+            && guard.consensus.read(|state| {
+                state.format_version() < FORMAT_ROTATION_DEADLINES
+                    && state.is_compromise_recorded(node_id)
+            });
         if !is_repeated {
             guard.propose(proposer, body, idempotency_key).await?;
         }

@@ -24,7 +24,7 @@ use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::event::Event;
-use crate::core::format::FORMAT_AUTHORITY_REPLACEMENT;
+use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_ROTATION_DEADLINES};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 /// The key's audit subject.
@@ -62,6 +62,20 @@ impl TrustDomainKeyStatus {
 }
 
 impl State {
+    /// Returns true if every key that this server held is already marked as compromised, or will be when it has left.
+    #[must_use]
+    pub fn is_compromise_recorded(&self, node_id: u64) -> bool {
+        if let Some(server) = self.server(node_id) {
+            return server.compromised;
+        }
+        // The state keeps no record of former servers, so none of them may have left since the compromise. A restore
+        // reports ID 0 for a compromise that this state has not seen.
+        (1..self.next_server_id()).contains(&node_id)
+            && self
+                .last_compromise_time()
+                .is_some_and(|at| self.servers.last_departure_ms() <= at.unix_millis())
+    }
+
     /// Records that the keys of a removed or leaving server may be compromised.
     pub(super) fn record_server_compromise(
         &mut self,
@@ -69,6 +83,13 @@ impl State {
         body: &RemoveServer,
     ) -> Decision<CommandResult> {
         let id = body.node_id;
+        let mut leaf = leaf_with_subject(context, "server.compromise", format!("server/{id}"));
+        // A second report would replace the new keys too, and change the pin again.
+        if self.format_version() >= FORMAT_ROTATION_DEADLINES && self.is_compromise_recorded(id) {
+            leaf.reason = "already reported".to_owned();
+            self.append_leaf(context, leaf);
+            return Ok(CommandResult::default());
+        }
         if self.server(id).is_some() {
             self.servers.mark_compromised(id);
         } else if id < self.next_server_id() {
@@ -77,7 +98,6 @@ impl State {
             return Err(CommandRefusal::no_server(id));
         }
         self.record_authority_compromise(context.now);
-        let leaf = leaf_with_subject(context, "server.compromise", format!("server/{id}"));
         self.append_leaf(context, leaf);
         context.emit(Event::ServersChanged);
         Ok(CommandResult::default())

@@ -276,3 +276,23 @@ fn every_server_that_blocks_the_change_is_overdue() {
     let removals = [4, 5].map(|node_id| RotationStep::RemoveServer { node_id });
     assert!(due_steps(&cluster.state, 1, cluster.timestamp()).ends_with(&removals));
 }
+
+#[test]
+fn a_repeated_compromise_is_only_audited_from_format_8() {
+    for (format, node_id, is_new) in [(7, 3, true), (8, 3, false), (8, 0, true)] {
+        let mut cluster = three();
+        cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+        cluster.accept(local_actor(), remove(3, true));
+        cluster.accept(
+            server_actor(1),
+            Body::ForgetServer(ForgetServer { node_id: 3 }),
+        );
+        let first = cluster.state.last_compromise_time();
+        cluster.sleep(1_000);
+        cluster.accept(local_actor(), remove(node_id, true));
+        assert_eq!(cluster.state.last_compromise_time() > first, is_new);
+        let leaf = cluster.decoded_leaves().pop().unwrap();
+        assert_eq!(leaf.action, "server.compromise");
+        assert_eq!(leaf.reason.is_empty(), is_new);
+    }
+}
