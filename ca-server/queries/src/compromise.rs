@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityKind
 use mintmark_state::{ROTATED_KINDS, State, is_pending_or_in_bundle};
 
 /// How long the response takes at most, given a quorum.
-const RESPONSE_TIME: Duration = Duration::from_secs(300);
+pub const RESPONSE_TIME: Duration = Duration::from_secs(300);
 
 /// How long the replacement of the trust-domain key waits for a server that is down.
 const SERVER_WAIT: Duration = Duration::from_secs(210);

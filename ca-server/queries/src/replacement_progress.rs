@@ -14,7 +14,7 @@ use crate::compromise::must_revoke;
 use crate::rotation::{REVOCATION_GRACE, proof_deadline, renewal_spread, revocable_from};
 use crate::rotation_deadlines::{
     COMPROMISE_REVOCATION_WAIT, STALL_TIME, activation_deadline, awaited_renewals,
-    is_waiting_for_most_agents, revocation_deadline,
+    extended_deadline, revocation_deadline,
 };
 
 /// How long parties that are online usually take to acknowledge a step.
@@ -58,8 +58,7 @@ pub struct AuthorityKindProgress {
     pub waiting_for: Vec<String>,
     /// The number of parties that have not yet completed this phase.
     pub waiting_count: usize,
-    /// When this phase ends at the latest, provided that the servers can act. A stalled phase has no deadline
-    /// while it waits for most agents.
+    /// When this phase ends at the latest, provided that the servers can act.
     pub deadline: Option<Timestamp>,
     /// Whether this phase is taking much longer than in a healthy cluster.
     pub is_stalled: bool,
@@ -148,9 +147,6 @@ fn report(
     let is_running = replacement.ended_at_ms == 0
         && !replacement.paused
         && scene.phase != ReplacementPhase::Done;
-    let is_suspended = is_running
-        && (scene.kind == AuthorityKind::X509 || scene.phase == ReplacementPhase::Activate)
-        && is_waiting_for_most_agents(state, now);
     AuthorityKindProgress {
         kind: scene.kind,
         phase: scene.phase,
@@ -164,8 +160,8 @@ fn report(
             .into_iter()
             .take(AWAITED_NAMES_MAX)
             .collect(),
-        deadline: (is_running && !is_suspended).then_some(step.deadline),
-        is_stalled: is_suspended || is_running && now.since(step.due) >= STALL_TIME,
+        deadline: is_running.then_some(step.deadline),
+        is_stalled: is_running && now.since(step.due) >= STALL_TIME,
         expected_completion: step.expected,
     }
 }
@@ -237,7 +233,10 @@ fn activation(
     if must_revoke(state, active) {
         step.due = step.due.min(limit);
     }
-    step.deadline = limit.max(step.due);
+    step.deadline = extended_deadline(state, now)
+        .unwrap_or(limit)
+        .max(limit)
+        .max(step.due);
     let is_late = !missing.is_empty() && now.since(published) > ACKNOWLEDGEMENT_TIME_MAX;
     let waits_in_vain = is_late || has_offline_parties;
     let end = if waits_in_vain {
@@ -276,6 +275,8 @@ fn revocation_of_tainted(state: &State, old: &Authority, now: Timestamp) -> Pend
             .push("certificates of pods and Istio proxies to expire".to_owned());
     }
     if old.kind() == AuthorityKind::X509 {
+        let limit = extended_deadline(state, now).unwrap_or(limit).max(limit);
+        step.deadline = step.deadline.max(limit).min(latest);
         let agents = awaited_renewals(state, old, limit, now);
         step.waiting_for
             .extend(agents.map(|node| node.agent_id.clone()));

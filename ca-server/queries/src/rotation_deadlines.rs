@@ -2,7 +2,7 @@
 //!
 //! Each step has its own deadline, counted from the previous step, so a late step does not use up the time of the next
 //! one. An agent that the activation skipped does not delay the revocation as well. After a compromise, the waits add up
-//! to less than five minutes. Deadlines are meant for a minority of the agents: see [`is_waiting_for_most_agents`].
+//! to less than five minutes. A step waits longer for a majority of the agents: see [`extended_deadline`].
 
 use std::time::Duration;
 
@@ -10,17 +10,21 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityKind};
 use mintmark_state::State;
 
-use crate::compromise::{must_revoke, unfinished_response};
-use crate::rotation::{pending_x509_authority, revocable_from};
+use crate::compromise::{RESPONSE_TIME, must_revoke, unfinished_response};
+use crate::rotation::{REVOCATION_GRACE, pending_x509_authority, revocable_from};
 
 /// A step is stalled once it is this much later than in a healthy cluster.
 pub(crate) const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// How long a step of a manual rotation waits by default. This allows for a reboot.
 const DEFAULT_WAIT: Duration = Duration::from_secs(120);
+/// The same wait while most agents are missing.
+const DEFAULT_EXTENDED_WAIT: Duration = Duration::from_secs(240);
 /// How long a compromised authority keeps signing after its successor is published. This is twice an agent's longest
 /// backoff.
 const COMPROMISE_ACTIVATION_WAIT: Duration = Duration::from_secs(60);
+/// The same wait while most agents are missing. It leaves the others time to renew within [`RESPONSE_TIME`].
+pub const COMPROMISE_EXTENDED_WAIT: Duration = Duration::from_secs(150);
 /// How long a compromised authority stays trusted after it is superseded and tainted.
 pub(crate) const COMPROMISE_REVOCATION_WAIT: Duration = Duration::from_secs(180);
 /// Maximum period over which a compromised authority's SVIDs are renewed, which leaves a minute for retries.
@@ -64,7 +68,15 @@ pub(crate) fn revocation_deadline(
     let start = Timestamp::from_unix_millis(old.tainted_at_ms.max(superseded_ms.unwrap_or(0)));
     match state.last_compromise_time() {
         Some(at) if must_revoke(state, old) => {
-            start.max(at).saturating_add(COMPROMISE_REVOCATION_WAIT)
+            let deadline = start.max(at).saturating_add(COMPROMISE_REVOCATION_WAIT);
+            // Make up for a late activation, unless that would cut the renewals short.
+            let target = at
+                .saturating_add(RESPONSE_TIME)
+                .saturating_sub(REVOCATION_GRACE);
+            match target.since(start) >= COMPROMISE_REVOCATION_WAIT / 2 {
+                true => deadline.min(target.max(renewed_by)),
+                false => deadline,
+            }
         }
         _ => start.max(renewed_by).saturating_add(step_wait(state, old)),
     }
@@ -90,51 +102,58 @@ pub(crate) fn awaited_renewals<'a>(
         .filter(move |node| now < deadline || !node.streams)
 }
 
-/// Returns true if the deadlines are suspended because more than half of the agents are late. The likely cause is then
-/// on the servers' side, such as their load balancer, and skipping the agents would cut off the fleet.
+/// Returns the number of agents that lack the next X.509 authority, if its activation has a deadline.
+#[must_use]
+pub fn agents_lacking_successor(state: &State, now: Timestamp) -> Option<usize> {
+    let next = pending_x509_authority(state).filter(|next| next.published_at_ms != 0)?;
+    activation_deadline(state, state.active_authority(AuthorityKind::X509)?, now)?;
+    let agents = state.agents_to_wait_for(now);
+    Some(
+        agents
+            .filter(|node| node.acknowledged_bundle_sequence < next.published_sequence)
+            .count(),
+    )
+}
+
+/// Returns the later deadline that applies while more than half of the agents are late. The likely cause is then on the
+/// servers' side, such as their load balancer, and skipping the agents would cut off the fleet.
 ///
 /// An operator overrides this by tainting the active authority, or by giving a manual rotation a deadline. The
-/// revocation of a compromised authority does not wait: agents that know its successor recover by themselves.
+/// revocation of a compromised authority is not extended: agents that know its successor recover automatically.
 #[must_use]
-pub fn is_waiting_for_most_agents(state: &State, now: Timestamp) -> bool {
+pub fn extended_deadline(state: &State, now: Timestamp) -> Option<Timestamp> {
     let kind = AuthorityKind::X509;
-    let Some(active) = state.active_authority(kind) else {
-        return false;
+    let active = state.active_authority(kind)?;
+    let agents = || state.agents_to_wait_for(now);
+    let activation = |wait: Duration| {
+        let published = Timestamp::from_unix_millis(pending_x509_authority(state)?.published_at_ms);
+        let is_extended = now.since(published) >= STALL_TIME
+            && !state.activation_is_forced(kind, now)
+            && agents_lacking_successor(state, now)? > agents().count() / 2;
+        is_extended.then(|| published.saturating_add(wait))
     };
-    let are_most_late = |due: Timestamp, is_late: &dyn Fn(&AttestedNode) -> bool| {
-        let agents = || state.agents_to_wait_for(now);
-        now.since(due) >= STALL_TIME
-            && agents().filter(|node| is_late(node)).count() > agents().count() / 2
-    };
-    let activation_waits = || {
-        let next = pending_x509_authority(state).filter(|next| next.published_at_ms != 0);
-        !state.activation_is_forced(kind, now)
-            && next.is_some_and(|next| {
-                let published = Timestamp::from_unix_millis(next.published_at_ms);
-                // An agent that still renews can reach the servers, and must not extend the wait indefinitely.
-                let stalled_at_ms = published.saturating_add(STALL_TIME).unix_millis();
-                are_most_late(published, &|node| {
-                    node.acknowledged_bundle_sequence < next.published_sequence
-                        && node.last_issued_at_ms < stalled_at_ms
-                })
-            })
-    };
-    let revocation_waits = |old: &Authority| {
-        old.tainted
+    let revocation = |old: &Authority| {
+        let late = agents().filter(|node| {
+            node.streams
+                && node.acknowledged_bundle_sequence >= active.published_sequence
+                && node.replaced_sequence < old.tainted_sequence
+        });
+        let due = revocable_from(old);
+        let is_extended = old.tainted
             && state.should_withdraw_authority(old)
-            && are_most_late(revocable_from(old), &|node| {
-                node.streams
-                    && node.acknowledged_bundle_sequence >= active.published_sequence
-                    && node.replaced_sequence < old.tainted_sequence
-            })
+            && now.since(due) >= STALL_TIME
+            && late.count() > agents().count() / 2;
+        is_extended.then(|| due.saturating_add(DEFAULT_EXTENDED_WAIT))
     };
-    if unfinished_response(state).is_some() {
-        return must_revoke(state, active) && activation_waits();
+    if must_revoke(state, active) {
+        activation(COMPROMISE_EXTENDED_WAIT)
+    } else if state.running_replacement()?.deadline_seconds != 0
+        || unfinished_response(state).is_some()
+    {
+        None
+    } else if state.should_replace_authority(active) {
+        activation(DEFAULT_EXTENDED_WAIT)
+    } else {
+        state.authorities(kind).filter_map(revocation).max()
     }
-    let running = state.running_replacement();
-    running.is_some_and(|one| one.deadline_seconds == 0)
-        && match state.should_replace_authority(active) {
-            true => activation_waits(),
-            false => state.authorities(kind).any(revocation_waits),
-        }
 }

@@ -362,6 +362,18 @@ mod tests {
     use crate::tests::deadlines::{COMPROMISE, Fleet};
 
     #[tokio::test(start_paused = true)]
+    async fn the_wait_for_most_agents_restarts_after_an_outage() {
+        let fleet = Fleet::start(FORMAT_NEWEST, COMPROMISE).await;
+        assert_eq!(fleet.outgoing_after(5).await, AuthorityState::Active);
+        let vault = &fleet.server.signer.secrets.0.vault;
+        let pair = vault.lock().pair.take();
+        assert_eq!(fleet.outgoing_after(160).await, AuthorityState::Active);
+        vault.lock().pair = pair;
+        assert_eq!(fleet.outgoing_after(145).await, AuthorityState::Active);
+        assert_eq!(fleet.outgoing_after(10).await, AuthorityState::Old);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_sealed_server_skips_no_agent() {
         let fleet = Fleet::start(FORMAT_NEWEST, COMPROMISE).await;
         assert_eq!(fleet.outgoing_after(5).await, AuthorityState::Active);

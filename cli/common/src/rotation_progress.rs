@@ -16,9 +16,11 @@ pub fn awaited_parties(replacement: &Replacement) -> Vec<&[String]> {
     running.map(|part| part.waiting_for.as_slice()).collect()
 }
 
-/// Returns true if the servers have suspended the deadline, because it would skip most agents.
-pub fn is_deadline_suspended(part: &Part) -> bool {
-    part.stalled && part.deadline_ms == 0
+/// Returns true if a stalled step would skip most agents at its deadline.
+pub fn is_missing_most_agents(part: &Part) -> bool {
+    part.stalled
+        && part.waiting_count > part.agents / 2
+        && part.agents_done < part.agents.div_ceil(2)
 }
 
 /// Describes the current phase for one kind of authority, and what it is waiting for.
@@ -48,9 +50,6 @@ pub fn describe_step(part: &Part, replacement: &Replacement, names: &PartyNames)
         );
     }
     match part.deadline_ms {
-        _ if is_deadline_suspended(part) => {
-            format!("{text}; the deadline is suspended while most agents are missing")
-        }
         0 => text,
         at_ms => format!("{text}; deadline {}", format_unix_millis(at_ms)),
     }

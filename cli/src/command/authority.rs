@@ -69,7 +69,7 @@ is removed when the last token that it signed expires. If federation partners po
 the new authorities first wait until partners have fetched them, 15 minutes by default.
 
 Each step skips the agents and servers that miss its deadline. Workloads on a skipped node cannot
-authenticate until its agent reconnects. To skip more than half of the agents, set --deadline.
+authenticate until its agent reconnects. The default deadline doubles while most agents are missing.
 
 The rotation runs on the servers, so you can interrupt the command at any time. Run it again to see the
 progress. Minted SVIDs are not reissued.

@@ -11,6 +11,8 @@
 //! The same job performs operator-requested replacements, and replaces the vault's data key and the trust-domain key.
 //! The schedule is in `mintmark_identity::rotation`, and the state tracks pending acknowledgements.
 
+mod reconnect_grace;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +32,6 @@ use mintmark_queries::rotation::{
     RotationStep, authorities_needing_key_proof, due_steps, is_private_key_needed,
     newest_x509_authority, pending_x509_authority,
 };
-use mintmark_queries::rotation_deadlines::is_waiting_for_most_agents;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -40,6 +41,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::time::Instant;
 
+use self::reconnect_grace::{RECONNECT_TIME, ReconnectGrace};
 use super::data_key::{DataKeyError, DataKeyStepDraft};
 use super::lifecycle::{
     LifecycleError, NewAuthoritySpec, create_authority, create_intermediate_authority,
@@ -58,11 +60,6 @@ const WAKE_PAUSE: Duration = Duration::from_millis(20);
 pub(super) const FOLLOWER_TAKEOVER_DELAY: Duration = Duration::from_secs(15);
 /// Initial and maximum backoff after a failure.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// How long after an outage a step may skip anyone. A deadline can pass during an outage, in which agents could not
-/// acknowledge or renew anything.
-const RECONNECT_TIME: Duration = Duration::from_secs(30);
-/// A longer time without a quorum counts as an outage. An election takes less.
-const QUORUM_GAP_MAX: Duration = Duration::from_secs(5);
 /// How often expired records are pruned from the state.
 const PRUNE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -174,31 +171,14 @@ impl AuthorityRotation {
         let mut proofs = StepAttempt::new();
         let mut due: Vec<(RotationStep, StepAttempt)> = Vec::new();
         let mut pruned = Instant::now();
-        let (mut outage_seen, mut quorum_seen) = (Instant::now(), Instant::now());
+        let mut grace = ReconnectGrace::new(job.host.clock.now());
         while schedule.next().await {
             if proofs.may_try() {
                 let outcome = job.prove_all().await;
                 proofs.record(&outcome, job.host.entropy.as_ref());
             }
             let (now, node_id) = (job.host.clock.now(), job.keyring.node_id());
-            // If only this server is sealed, another one takes over the step. Suspended issuance does not count,
-            // because one SVID forged with a stolen key can cause it.
-            let is_outage = quorum_seen.elapsed() > QUORUM_GAP_MAX
-                || job.keyring.vault.is_sealed()
-                || job
-                    .consensus
-                    .read(|state| is_waiting_for_most_agents(state, now));
-            if is_outage {
-                outage_seen = Instant::now();
-            }
-            if job
-                .consensus
-                .time_since_quorum()
-                .is_some_and(|age| age < QUORUM_GAP_MAX)
-            {
-                quorum_seen = Instant::now();
-            }
-            let may_skip = outage_seen.elapsed() >= RECONNECT_TIME;
+            let may_skip = grace.may_skip(job, now);
             let steps = job.consensus.read(|state| {
                 let mut steps = due_steps(state, node_id, now);
                 steps.retain(|step| may_skip || !step.skips_parties(state, now));

@@ -1,4 +1,4 @@
-//! The rotation job skips a minority of the agents, but not a fleet that cannot reach the servers.
+//! The rotation job waits longer for a fleet that cannot reach the servers, but not indefinitely.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn rotate(deadline_seconds: u64) -> Body {
     })
 }
 
-/// A server with two agents that cannot reach it.
+/// A server with agents that cannot reach it.
 pub(crate) struct Fleet {
     pub(crate) server: TestSigner,
     outgoing_id: String,
@@ -35,11 +35,15 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     pub(crate) async fn start(format: u32, command: Body) -> Self {
+        Box::pin(Self::with_agents(&["a", "b"], format, command)).await
+    }
+
+    async fn with_agents(tokens: &[&str], format: u32, command: Body) -> Self {
         let server = TestSigner::issuing(false).await;
         let active = |state: &State| state.active_authority(AuthorityKind::X509).cloned();
         let outgoing_id = server.consensus.read(active).unwrap().id;
         let mut intents = TestCluster::new();
-        for token in ["a", "b"] {
+        for token in tokens {
             let agent = server.join(token).await;
             intents.now = server.host.clock.now().unix_millis();
             let mut intent = intents.agent_intent(&token_agent(token), &[], agent.as_str());
@@ -80,7 +84,7 @@ async fn activation_waits_for_half_of_the_agents_and_gives_the_rest_time_to_reco
         (FORMAT_NEWEST, rotate(0)),
     ] {
         let fleet = Fleet::start(format, command).await;
-        assert_eq!(fleet.outgoing_after(150).await, AuthorityState::Active);
+        assert_eq!(fleet.outgoing_after(110).await, AuthorityState::Active);
         fleet.acknowledge("a").await;
         assert_eq!(fleet.outgoing_after(25).await, AuthorityState::Active);
         assert_eq!(fleet.outgoing_after(10).await, AuthorityState::Old);
@@ -95,7 +99,8 @@ async fn tainting_the_reported_authority_completes_a_compromise_without_the_agen
     let mut part = server.consensus.read(|state| {
         replacement_progress(state, &unfinished_response(state).unwrap(), true, now).remove(0)
     });
-    assert!(part.is_stalled && part.deadline.is_none());
+    assert!(part.is_stalled);
+    assert!((59..=62).contains(&part.deadline.unwrap().since(now).as_secs()));
     let taint = TaintAuthority {
         authority_id: part.outgoing_authority_ids.pop().unwrap(),
         spread_seconds: 0,
@@ -106,7 +111,7 @@ async fn tainting_the_reported_authority_completes_a_compromise_without_the_agen
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rotation_revokes_what_most_agents_still_use_only_with_an_explicit_deadline() {
+async fn an_explicit_deadline_ends_the_longer_wait_for_most_renewals() {
     let fleet = Fleet::start(FORMAT_NEWEST, rotate(0)).await;
     assert_eq!(fleet.outgoing_after(5).await, AuthorityState::Active);
     fleet.acknowledge("a").await;
@@ -114,4 +119,31 @@ async fn a_rotation_revokes_what_most_agents_still_use_only_with_an_explicit_dea
     assert_eq!(fleet.outgoing_after(180).await, AuthorityState::Old);
     fleet.server.apply(rotate(10)).await;
     assert_eq!(fleet.outgoing_after(35).await, AuthorityState::Revoked);
+}
+
+#[tokio::test(start_paused = true)]
+async fn most_agents_are_skipped_at_the_extended_deadline() {
+    for (format, command, wait) in [
+        (FORMAT_GUARDS, COMPROMISE, 150),
+        (FORMAT_NEWEST, COMPROMISE, 150),
+        (FORMAT_NEWEST, rotate(0), 240),
+    ] {
+        let fleet = Fleet::start(format, command).await;
+        assert_eq!(fleet.outgoing_after(wait - 5).await, AuthorityState::Active);
+        assert_eq!(fleet.outgoing_after(30).await, AuthorityState::Revoked);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn returning_agents_delay_a_compromise_but_not_beyond_five_minutes() {
+    let tokens = ["a", "b", "c", "d", "e", "f"];
+    let fleet = Fleet::with_agents(&tokens, FORMAT_NEWEST, COMPROMISE).await;
+    // They never renew, so the revocation also waits until its deadline.
+    for (token, pause) in tokens.into_iter().zip([90, 0, 0, 25, 25]) {
+        assert_eq!(fleet.outgoing_after(pause).await, AuthorityState::Active);
+        fleet.acknowledge(token).await;
+    }
+    assert_eq!(fleet.outgoing_after(15).await, AuthorityState::Old);
+    assert_eq!(fleet.outgoing_after(130).await, AuthorityState::Old);
+    assert_eq!(fleet.outgoing_after(14).await, AuthorityState::Revoked);
 }

@@ -2,7 +2,7 @@
 
 use mintmark_cli_common::party_names::PartyNames;
 use mintmark_cli_common::rotation_progress::{
-    awaited_parties, describe_step, is_deadline_suspended,
+    awaited_parties, describe_step, is_missing_most_agents,
 };
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
@@ -123,12 +123,16 @@ fn missing_agents_advice(status: &Status) -> Option<String> {
     let mut parts = compromise_response(status)?.parts.iter();
     // The active authority is the newest of those being replaced.
     let active = parts
-        .find(|part| part.kind() != AuthorityKind::Jwt && is_deadline_suspended(part))?
+        .find(|part| {
+            part.kind() != AuthorityKind::Jwt
+                && part.phase() == Phase::Activate
+                && is_missing_most_agents(part)
+        })?
         .replaced
         .last()?;
     Some(format!(
-        "{RECONNECT_AGENTS}. To continue without them, run `mintmark authority taint {active}`: each skipped agent \
-         then needs the new pin"
+        "{RECONNECT_AGENTS}. Each agent that misses the deadline needs the new pin. To skip them now, run \
+         `mintmark authority taint {active}`"
     ))
 }
 
@@ -174,8 +178,9 @@ fn stalled_rotation(status: &Status, names: &PartyNames) -> Option<Finding> {
     } else {
         let part = rotation.parts.iter().find(|part| part.stalled)?;
         let fix = match is_blocked_by_servers(part) {
-            _ if is_deadline_suspended(part) => format!(
-                "{RECONNECT_AGENTS}. If no workloads run on the missing nodes, skip them: `{command} --deadline 10s`"
+            _ if is_missing_most_agents(part) => format!(
+                "{RECONNECT_AGENTS}. If no workloads run on the missing nodes, skip them: `{command} --deadline 10s`. \
+                 A longer deadline gives them more time"
             ),
             true => UNBLOCK_SERVERS.to_owned(),
             false => format!(
@@ -279,20 +284,21 @@ mod tests {
     }
 
     #[test]
-    fn a_suspended_deadline_comes_with_the_command_that_overrides_it() {
-        let mut suspended = rotation(true, false);
-        for part in &mut suspended.parts {
+    fn an_extended_deadline_comes_with_the_command_that_overrides_it() {
+        let mut extended = rotation(true, false);
+        for part in &mut extended.parts {
+            (part.agents, part.waiting_count) = (2, 2);
             part.replaced = vec!["old".into(), "active".into()];
         }
         let mut status = Status {
-            replacement: Some(suspended.clone()),
+            replacement: Some(extended.clone()),
             ..Status::default()
         };
         let text =
             |status: &Status| format!("{:?}", named_findings(status, &PartyNames::default()));
         assert!(text(&status).contains(RECONNECT_AGENTS));
         assert!(text(&status).contains("--deadline 10s"));
-        status.compromise.get_or_insert_default().replacement = Some(suspended);
+        status.compromise.get_or_insert_default().replacement = Some(extended);
         assert!(text(&status).contains("`mintmark authority taint active`"));
         assert!(!text(&status).contains("--deadline"));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::party_names::PartyNames;
 use mintmark_cli_common::rotation_progress::{
-    awaited_parties, describe_step, is_deadline_suspended,
+    awaited_parties, describe_step, is_missing_most_agents,
 };
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
@@ -42,8 +42,9 @@ impl ProgressWatch {
             let step = describe_step(part, replacement, &names);
             format!("{}{paused}  {step}", kind_name(part.kind()))
         });
-        let is_suspended = replacement.parts.iter().any(is_deadline_suspended);
-        let advice = is_suspended.then(|| "`mintmark doctor` shows how to proceed".to_owned());
+        let needs_attention = replacement.parts.iter().any(is_missing_most_agents);
+        let advice = needs_attention
+            .then(|| "most agents are missing: `mintmark doctor` shows how to proceed".to_owned());
         self.print(lines.chain(advice).collect());
     }
 
