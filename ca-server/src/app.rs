@@ -57,6 +57,8 @@ use crate::config::{Config, JoinConfig};
 
 /// Time allowed for running requests at shutdown.
 pub const DRAIN_GRACE: Duration = Duration::from_secs(5);
+/// Time allowed for the other servers' requests after that. They retry with the next leader.
+const PEER_DRAIN_GRACE: Duration = Duration::from_secs(1);
 /// Time allowed for tasks to exit after that.
 const TASKS_GRACE: Duration = Duration::from_secs(5);
 
@@ -79,6 +81,8 @@ pub struct RunningServer {
     push_streams: PushStreams,
     rotation: AuthorityRotation,
     drain: DrainTrigger,
+    /// Starts after `drain`, because a follower needs the leader's entries to finish its requests.
+    peer_drain: DrainTrigger,
     /// Connections and streams, cancelled when draining starts.
     serving: Tasks,
     /// Jobs and consensus, stopped last.
@@ -262,6 +266,8 @@ impl RunningServer {
             tracing::warn!("some requests were interrupted");
         }
         let left = self.serving.shutdown(TASKS_GRACE).await;
+        self.peer_drain.start(grace.min(PEER_DRAIN_GRACE));
+        self.peer_drain.wait_until_finished().await;
         self.consensus.shutdown().await;
         self.peers.detach_consensus();
         let also = self.tasks.shutdown(TASKS_GRACE).await;

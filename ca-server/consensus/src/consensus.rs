@@ -165,7 +165,11 @@ impl<S: ReplicatedState> Consensus<S> {
         // Box this large future, which would otherwise be embedded in the future of almost every request.
         Box::pin(async move {
             self.require_format(S::min_format(&actor, &body)).await?;
-            self.0.proposer.propose(body, actor, idempotency_key).await
+            tokio::select! {
+                biased;
+                result = self.0.proposer.propose(body, actor, idempotency_key) => result,
+                () = wait_for_shutdown(&self.0.tasks) => Err(ProposeError::OutcomeUnknown),
+            }
         })
     }
 
@@ -214,9 +218,12 @@ impl<S: ReplicatedState> Consensus<S> {
                 tokio::time::sleep(READ_RETRY_PAUSE).await;
             }
         };
-        let read =
-            tokio::time::timeout(self.extend_timeout(self.0.config.read_timeout), reading).await;
-        read.map_err(|_| ReadIndexError::NoQuorum)
+        let timeout = self.extend_timeout(self.0.config.read_timeout);
+        tokio::select! {
+            biased;
+            read = tokio::time::timeout(timeout, reading) => read.map_err(|_| ReadIndexError::NoQuorum),
+            () = wait_for_shutdown(&self.0.tasks) => Err(ReadIndexError::NoQuorum),
+        }
     }
 
     pub(super) async fn try_read_index(&self) -> Option<u64> {
@@ -663,6 +670,13 @@ impl<S: ReplicatedState> Consensus<S> {
             tracing::warn!(%error, "cannot write the end of the Raft log");
         }
     }
+}
+
+/// Completes once the server stops its jobs, which would otherwise wait for a leader until their calls time out.
+async fn wait_for_shutdown(tasks: &Tasks) {
+    tasks.cancellation_token().cancelled_owned().await;
+    // A caller that retries immediately must not spin.
+    tokio::time::sleep(READ_RETRY_PAUSE).await;
 }
 
 /// Queries members concurrently, and records each response as it arrives. Returns the members that did not respond.

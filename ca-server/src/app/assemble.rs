@@ -76,7 +76,7 @@ impl ServerStartup {
         let bundle_endpoint_address = listeners.bundle_endpoint_address();
         let (peer_listener, client_listeners) = listeners.take_peer_listener();
         let peer_tls = peers.server_tls()?;
-        let (own_consensus, own_drain) = (consensus.clone(), watch.clone());
+        let (own_consensus, (peer_drain, own_drain)) = (consensus.clone(), drain());
         let priority_tasks = tasks.on(host.priority_executor());
         priority_tasks.spawn("peer listener", async move {
             own_consensus
@@ -126,6 +126,7 @@ impl ServerStartup {
             push_streams: server.push_streams,
             rotation: server.signer.rotation,
             drain: trigger,
+            peer_drain,
             serving: server.serving,
             tasks,
             kek_fault,

@@ -11,6 +11,8 @@ use mintmark_proto::mintmark::cluster::v1::{
     CreateServerTokenRequest, CreateServerTokenResponse, GetStatusRequest, RemoveServerRequest,
     Status,
 };
+use mintmark_proto::spire::agent::AttestAgentRequest;
+use mintmark_proto::spire::agent::agent_client::AgentClient;
 use tokio_stream::StreamExt as _;
 use tonic_health::pb::health_check_response::ServingStatus;
 
@@ -512,4 +514,36 @@ async fn a_server_whose_clock_is_wrong_issues_nothing_and_says_so_while_the_othe
     for server in [first, second, third] {
         stop(server).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopping_follower_replicates_while_it_has_a_request_to_finish() {
+    let mut first_home = Home::new();
+    let first = first_home.ready().await;
+    let (_second_home, second) = join(&first, "second").await;
+    voters(&first, 2).await;
+    let channel = anonymous(&second).await;
+    let mut client = AgentClient::new(channel.clone());
+    let mut unfinished = Box::pin(async move {
+        let _response = client
+            .attest_agent(tokio_stream::pending::<AttestAgentRequest>())
+            .await;
+        std::future::pending::<()>().await;
+    });
+    // A later call on the same connection shows that the first one has arrived.
+    let (join_token, key) = (token(&first, None).await, Key::new());
+    tokio::select! {
+        biased;
+        () = &mut unfinished => {}
+        attested = attest(channel, &join_token, &key) => assert!(attested.is_ok()),
+    }
+    let writes = async {
+        // Each commit needs both servers.
+        for _ in 0..3 {
+            token(&first, None).await;
+        }
+        drop(unfinished);
+    };
+    tokio::join!(Box::pin(second.shutdown(Duration::from_secs(5))), writes);
+    stop(first).await;
 }

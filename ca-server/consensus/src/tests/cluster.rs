@@ -912,3 +912,16 @@ async fn the_state_of_a_trust_domain_is_replicated_too() {
         .unwrap();
     consensus.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_member_ends_its_proposals_and_reads() {
+    let mut cluster = Cluster::of(2).await;
+    let member = cluster.nodes[&2].consensus.clone();
+    cluster.cut(2);
+    let began = Instant::now();
+    let proposal = member.propose(add("late"), admin(), None);
+    let (proposed, read, ()) = tokio::join!(proposal, member.read_index(), cluster.stop(2));
+    assert_eq!(proposed, Err(ProposeError::OutcomeUnknown));
+    assert!(read.is_err());
+    assert!(began.elapsed() < Duration::from_secs(1));
+}
