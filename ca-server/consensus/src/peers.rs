@@ -2,6 +2,8 @@
 //!
 //! Every call has a deadline, and a response is returned only after its sender is verified.
 
+mod handshake_backoff;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +20,7 @@ use thiserror::Error;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use self::handshake_backoff::HandshakeBackoff;
 use super::auth::PeerAuth;
 use super::config::SNAPSHOT_TIMEOUT_MAX;
 use super::convert::ConvertError;
@@ -116,6 +119,7 @@ struct Inner {
     clock: Arc<dyn Clock>,
     sessions: PeerSessions,
     addresses: MemberAddresses,
+    handshake_backoff: HandshakeBackoff,
     round_trips: RoundTrips,
     log_conflicts: LogConflicts,
     syncs: SyncTimer,
@@ -147,6 +151,7 @@ impl PeerClients {
             clock,
             sessions,
             addresses,
+            handshake_backoff: HandshakeBackoff::default(),
             round_trips: RoundTrips::default(),
             log_conflicts: LogConflicts::default(),
             syncs,
@@ -244,6 +249,7 @@ impl PeerClients {
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
+        self.0.handshake_backoff.check(target.node)?;
         let calling = async {
             let mut greeted = false;
             loop {
@@ -265,6 +271,7 @@ impl PeerClients {
         tokio::time::timeout(timeout, calling)
             .await
             .unwrap_or(Err(CallError::Timeout { node: target.node }))
+            .inspect_err(|error| self.0.handshake_backoff.record_failure(error))
     }
 
     /// Sends Hello and verifies the responder.
@@ -366,6 +373,7 @@ impl PeerClients {
         answer: Response<A>,
         is_hello: bool,
     ) -> Result<A, CallError> {
+        self.0.handshake_backoff.reset(to.node);
         let checked = self
             .sessions()
             .check_answer(to.node, answer.metadata(), is_hello);

@@ -290,7 +290,6 @@ impl<'p> Simulation<'p> {
         self.give_up_lost_servers()?;
         self.run_long_outage()?;
         self.check_findings_clear()?;
-        self.isolate_removed_servers();
         self.check_authority_withdrawal()?;
         self.check_suspension()?;
         self.check_deletion_and_ban()?;

@@ -925,3 +925,16 @@ async fn a_stopping_member_ends_its_proposals_and_reads() {
     assert!(read.is_err());
     assert!(began.elapsed() < Duration::from_secs(1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_member_whose_handshakes_fail_backs_off_and_recovers() {
+    let cluster = Cluster::of(2).await;
+    cluster.cuts.3.lock().unwrap().insert(2, 0);
+    cluster.cut(2);
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    let attempts = cluster.cuts.3.lock().unwrap()[&2];
+    assert!((1..45).contains(&attempts), "{attempts}");
+    cluster.heal();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.propose(2, "back").await.unwrap();
+}

@@ -65,6 +65,8 @@ pub struct Cuts(
     pub Arc<Mutex<BTreeSet<NodeId>>>,
     /// Members whose packets are all dropped silently.
     pub Arc<Mutex<BTreeSet<NodeId>>>,
+    /// Partitioned members whose dials fail like a TLS handshake, with the number of attempts.
+    pub Arc<Mutex<BTreeMap<NodeId, usize>>>,
 );
 
 impl Cuts {
@@ -145,6 +147,10 @@ impl Network for CutNetwork {
         let host = address.host().trim_start_matches("node-");
         let ends = (self.own, host.parse().unwrap());
         if self.cuts.is_cut(ends) {
+            if let Some(attempts) = self.cuts.3.lock().unwrap().get_mut(&self.own) {
+                *attempts += 1;
+                return Err(io::ErrorKind::InvalidData.into());
+            }
             return Err(io::ErrorKind::HostUnreachable.into());
         }
         if self.cuts.is_silent(ends) {

@@ -32,17 +32,6 @@ impl Simulation<'_> {
         node_id.is_some_and(|node_id| is_compromised(*node_id))
     }
 
-    /// Cuts off removed servers from their former peers, whose refused handshakes would dominate the cost of the run.
-    /// Agents and key services still reach them.
-    pub(super) fn isolate_removed_servers(&self) {
-        let (_, members) = self.members();
-        for removed in self.dismissed.iter().filter(|name| self.has_left(name)) {
-            for member in &members {
-                self.sim.partition(removed.as_str(), member.as_str());
-            }
-        }
-    }
-
     /// Removes the servers that can never restart, and continues with a smaller cluster.
     pub(super) fn give_up_lost_servers(&mut self) -> Result<(), InvariantViolation> {
         let lost: Vec<String> = self.gone.iter().cloned().collect();
