@@ -2,12 +2,15 @@
 
 use std::sync::{Mutex, MutexGuard};
 
+use mintmark_proto::mintmark::state::v1::AuthorityState;
+use mintmark_queries::compromise::{trusted_through_root_until, unfinished_response};
 use mintmark_queries::rotation::pending_x509_authority;
 use mintmark_state::testing::local_actor;
 use rcgen::ExtendedKeyUsagePurpose;
 use tokio::time::Instant;
 
 use super::*;
+use crate::tests::deadlines::COMPROMISE;
 
 const X509: AuthorityKind = AuthorityKind::X509;
 
@@ -243,4 +246,39 @@ async fn a_pending_authority_is_abandoned_only_after_the_new_upstream_has_signed
     tokio::time::sleep(seconds(40)).await;
     assert_eq!(server.active(X509).unwrap().upstream_chain, [pinned]);
     assert_eq!((pending(), ca.get().calls), (None, calls + 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_compromise_ends_once_the_upstream_signs_and_is_reported_while_the_root_stays() {
+    for is_new_root in [false, true] {
+        let ca = RemoteCa::new();
+        let server = ca.server().await;
+        server.wait_until_issuing().await;
+        tokio::time::sleep(seconds(1)).await;
+        let [x509, jwt] = [X509, AuthorityKind::Jwt].map(|kind| server.active(kind).unwrap());
+        let consensus = &server.test.consensus;
+        let state_of = |id: &str| consensus.read(|state| state.authority(id).unwrap().state());
+        ca.get().failure = Some(UpstreamCause::Unavailable);
+        server.test.apply(COMPROMISE).await;
+        tokio::time::sleep(seconds(10)).await;
+        assert!(server.issues().await);
+        assert_eq!(state_of(&jwt.id), AuthorityState::Revoked);
+        assert!(consensus.read(unfinished_response).is_some());
+
+        ca.get().failure = None;
+        if is_new_root {
+            let root = OtherCa::new("next root", None);
+            ca.get().pinned.clone_from(&root.certificate);
+            ca.get().chain = vec![root];
+        }
+        tokio::time::sleep(seconds(60)).await;
+        assert_eq!(state_of(&x509.id), AuthorityState::Revoked);
+        assert_eq!(consensus.read(unfinished_response), None);
+        assert!(server.issues().await);
+        let until = consensus.read(|state| trusted_through_root_until(state, server.now()));
+        assert_eq!(
+            until.map(Timestamp::unix_millis),
+            (!is_new_root).then_some(x509.not_after_ms)
+        );
+    }
 }
