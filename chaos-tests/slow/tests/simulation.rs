@@ -80,3 +80,8 @@ fn stolen_keys_are_revoked_in_time_with_a_node_offline() {
 fn stolen_keys_are_revoked_in_time_with_a_node_and_a_server_offline() {
     simulate(&["--compromise", "--seed", "1"]);
 }
+
+#[test]
+fn stolen_keys_are_revoked_in_time_with_most_nodes_offline() {
+    simulate(&["--compromise", "--seed", "6"]);
+}

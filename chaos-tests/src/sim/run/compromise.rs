@@ -1,7 +1,8 @@
-//! One command takes a compromised server's keys out of the fleet within five minutes, while a node is offline.
+//! One command takes a compromised server's keys out of the fleet within five minutes, while nodes are offline.
 //!
-//! Throughout, connected workloads accept each other's SVIDs. The audit log names the offline node, which recovers with
-//! the new pin. The seed decides when the leader crashes, and whether another server stays down.
+//! Throughout, connected workloads accept each other's SVIDs. The audit log names the offline nodes, which recover with
+//! the new pin. The seed decides when the leader crashes, whether another server stays down, and whether most nodes are
+//! offline.
 //!
 //! This is a run of its own, with the default lifetimes. In other runs, everything expires before any deadline.
 
@@ -24,7 +25,6 @@ const NAMED: &str = "the audit log names exactly the skipped nodes";
 const RETURNS: &str = "a skipped node returns with the new pin";
 
 const DEADLINE: Duration = Duration::from_secs(300);
-const OFFLINE_NODE: &str = "agent-3";
 
 /// Returns the plan for [`run_compromise`]. With an odd seed, one of the remaining servers stays down.
 pub fn compromise_plan(seed: u64) -> SimulationPlan {
@@ -46,6 +46,13 @@ pub fn run_compromise(plan: &SimulationPlan) -> RunOutcome {
 }
 
 impl Simulation<'_> {
+    fn offline_nodes(&self) -> &'static [&'static str] {
+        match self.plan.shape.seed.is_multiple_of(3) {
+            true => &["agent-2", "agent-3"],
+            false => &["agent-3"],
+        }
+    }
+
     fn check_compromise(&mut self) -> Result<(), InvariantViolation> {
         self.set_up()?;
         // Agents report their pins with their first acknowledgement.
@@ -56,7 +63,9 @@ impl Simulation<'_> {
             .values()
             .flat_map(|view| &view.authorities);
         let stolen: BTreeSet<String> = authorities.map(|one| one.id.clone()).collect();
-        stop(OFFLINE_NODE, true, &mut self.sim, &self.world);
+        for node in self.offline_nodes() {
+            stop(node, true, &mut self.sim, &self.world);
+        }
         let node_id = 2;
         assert!(is_compromised(node_id));
         self.lose_server(node_id);
@@ -66,17 +75,23 @@ impl Simulation<'_> {
         self.run_order(OperatorOrder::RemoveServer(node_id))?;
         self.watch_revocation(&stolen)?;
 
-        self.sim.bounce(OFFLINE_NODE);
+        for node in self.offline_nodes() {
+            self.sim.bounce(*node);
+        }
         self.run_for(Duration::from_secs(5))?;
         self.until(RETURNS, self.plan.shape.healing, |this| {
             this.heals()?;
-            this.stolen_key_holder(&stolen, "").map_or(Ok(()), Err)
+            this.stolen_key_holder(&stolen, &[]).map_or(Ok(()), Err)
         })?;
         self.audit()?;
         let (at, inner) = (self.sim.elapsed(), self.world.lock());
         let missing = inner.oracle.longest_log().flat_map(|leaf| leaf.missing);
         let named: BTreeSet<String> = missing.filter(|one| !one.starts_with("server/")).collect();
-        if !named.iter().eq(inner.agent_ids.get(OFFLINE_NODE)) {
+        let offline = self.offline_nodes().iter();
+        let skipped: BTreeSet<String> = offline
+            .filter_map(|node| inner.agent_ids.get(*node).cloned())
+            .collect();
+        if named != skipped {
             return Err(InvariantViolation::new(NAMED, at, format!("{named:?}")));
         }
         self.invariants
@@ -97,7 +112,7 @@ impl Simulation<'_> {
         let began = self.sim.elapsed();
         let delay = SmallRng::seed_from_u64(self.plan.shape.seed).gen_range(0..70_000);
         let mut crash_at = Some(began + Duration::from_millis(delay));
-        while let Some(holder) = self.stolen_key_holder(stolen, OFFLINE_NODE) {
+        while let Some(holder) = self.stolen_key_holder(stolen, self.offline_nodes()) {
             let at = self.sim.elapsed();
             if at > began + DEADLINE {
                 return Err(InvariantViolation::new(REVOKED, at, holder));
@@ -117,7 +132,7 @@ impl Simulation<'_> {
     }
 
     /// Names a running server or a workload that trusts a stolen key.
-    fn stolen_key_holder(&self, stolen: &BTreeSet<String>, except_node: &str) -> Option<String> {
+    fn stolen_key_holder(&self, stolen: &BTreeSet<String>, except: &[&str]) -> Option<String> {
         let inner = self.world.lock();
         let trusts = |state: &State| {
             let mut known = stolen.iter().filter_map(|id| state.authority(id));
@@ -128,7 +143,7 @@ impl Simulation<'_> {
         }
         let ((node, uid), _) = inner.oracle.held.iter().find(|((node, _), held)| {
             let mut trusted = held.iter().flat_map(|one| &one.bundle);
-            node != except_node && trusted.any(|id| stolen.contains(id))
+            !except.contains(&node.as_str()) && trusted.any(|id| stolen.contains(id))
         })?;
         Some(format!("user {uid} on {node} trusts a stolen key"))
     }
@@ -142,7 +157,7 @@ impl Simulation<'_> {
                 .held
                 .values()
                 .flatten()
-                .filter(|one| one.machine != OFFLINE_NODE)
+                .filter(|one| !self.offline_nodes().contains(&one.machine.as_str()))
         };
         connected().find_map(|client| {
             let svid = client.verified.as_ref();
