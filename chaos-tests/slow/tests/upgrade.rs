@@ -11,6 +11,7 @@
 )]
 
 mod every_command;
+mod mixed_fleet;
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -16,4 +16,4 @@ mod offline;
 mod outage;
 mod restores;
 mod site;
-mod traffic;
+pub mod traffic;
