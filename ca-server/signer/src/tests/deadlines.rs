@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, RaiseFormat, RemoveServer, ReplaceAuthorities, TaintAuthority,
+    Actor, HoldIssuing, RaiseFormat, RemoveServer, ReplaceAuthorities, TaintAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState};
 use mintmark_queries::compromise::unfinished_response;
@@ -146,4 +146,20 @@ async fn returning_agents_delay_a_compromise_but_not_beyond_five_minutes() {
     assert_eq!(fleet.outgoing_after(15).await, AuthorityState::Old);
     assert_eq!(fleet.outgoing_after(130).await, AuthorityState::Old);
     assert_eq!(fleet.outgoing_after(14).await, AuthorityState::Revoked);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forged_svid_that_suspends_issuance_does_not_delay_a_compromise() {
+    let fleet = Fleet::start(FORMAT_NEWEST, COMPROMISE).await;
+    assert_eq!(fleet.outgoing_after(5).await, AuthorityState::Active);
+    fleet.acknowledge("a").await;
+    let issued_at_ms = fleet.server.host.clock.now().unix_millis();
+    let hold = Body::HoldIssuing(HoldIssuing {
+        agent_id: format!("spiffe://example.org{}", token_agent("b")),
+        serial: vec![0x33; 16],
+        issued_at_ms,
+        not_after_ms: issued_at_ms + 3_600_000,
+    });
+    fleet.server.apply_as(Actor::server(1), hold).await;
+    assert_eq!(fleet.outgoing_after(245).await, AuthorityState::Revoked);
 }

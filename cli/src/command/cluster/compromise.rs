@@ -131,3 +131,32 @@ fn manual_steps(
     }
     steps
 }
+
+#[cfg(test)]
+mod tests {
+    use mintmark_proto::mintmark::cluster::v1::Compromise;
+
+    use super::*;
+
+    #[test]
+    fn the_closing_list_is_short_and_never_has_the_stolen_pin() {
+        let agents: Vec<String> = (0..5_000).map(|number| format!("node/{number}")).collect();
+        for is_stolen in [false, true] {
+            let status = Status {
+                trust_domain_key_pin: vec![0xab; 32],
+                trust_domain_key_outdated: is_stolen,
+                compromise: Some(Compromise {
+                    stranded_agents: agents.clone(),
+                    root_trusted_until_ms: 1,
+                    ..Compromise::default()
+                }),
+                ..Status::default()
+            };
+            let steps = manual_steps(&status, &agents, &PartyNames::default());
+            let (labels, text): (Vec<&str>, String) = steps.into_iter().unzip();
+            assert_eq!(labels, ["pins", "skipped", "upstream"]);
+            assert_eq!(text.contains("abab"), !is_stolen);
+            assert!(text.len() < 1_000, "{text}");
+        }
+    }
+}
