@@ -25,8 +25,9 @@ pub const HEAD_RECORD: &str = "meta/head";
 const META: NamedTable = NamedTable::new("meta");
 const HEAD: &str = "head";
 const PIECES: IndexedTable = IndexedTable::new("pieces");
-/// 1 MiB values keep `redb`'s pages and the writer's buffers small.
-const PIECE_LEN: usize = 1024 * 1024;
+/// 1 MiB values keep `redb`'s pages and the writer's buffers small. The headers must fit as well, because `redb`
+/// rounds a record up to a power of two.
+const PIECE_LEN: usize = 1024 * 1024 - 64;
 
 #[derive(Debug, Clone)]
 pub struct Checkpoint {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mintmark_proto::mintmark::raft::v1 as pb;
+use mintmark_runtime::disk::Disk as _;
 use mintmark_runtime::testing::disk::{DiskOperation, SimDisk, WriteSurvival};
 use mintmark_runtime::testing::sample_or_exhaustive;
 use mintmark_state::erased::lost_leaf_placeholder;
@@ -288,4 +289,17 @@ async fn many_waiting_leaves_go_to_disk_by_themselves() {
     }
     let syncs = disk.syncs() - before;
     assert!((1..=10).contains(&syncs), "{syncs} syncs for 25600 leaves");
+}
+
+#[tokio::test]
+async fn a_checkpoint_is_not_padded_to_twice_its_size() {
+    let disk = SimDisk::new(1);
+    let store = checkpoints(&disk).unwrap();
+    store.save(head("one"), content(1)).await.unwrap();
+    drop(store);
+    let backend = disk.open_store(Path::new(STATE_PATH)).unwrap();
+    let database = redb::Builder::new().create_with_backend(backend).unwrap();
+    let stats = database.begin_write().unwrap().stats().unwrap();
+    let bytes = stats.allocated_pages() * 4096;
+    assert!(bytes < 3_000_000, "{bytes}");
 }
