@@ -352,7 +352,10 @@ impl TreeEdge {
             let level = tile_level(node.level);
             let tile = self.tiles.entry(level).or_default();
             tile.push(node.hash);
-            changed.insert(key(level, node.index / TILE_WIDTH), encode_hashes(tile));
+            changed
+                .entry(key(level, node.index / TILE_WIDTH))
+                .and_modify(|encoded| encoded.extend_from_slice(&node.hash))
+                .or_insert_with(|| encode_hashes(tile));
             if tile.len() as u64 == TILE_WIDTH {
                 self.tiles.remove(&level);
             }
