@@ -631,7 +631,13 @@ impl<S: ReplicatedState> Consensus<S> {
     pub async fn wait_for_failure(&self) -> RaftFault {
         let inner = &self.0;
         let mut expelled = inner.peers.sessions().watch_expulsion();
-        let mut metrics = inner.raft.metrics();
+        let metrics = inner.raft.metrics();
+        let mut role = inner.raft.server_metrics();
+        let stopped = async {
+            // The full metrics change several times per commit. This channel is quiet, and closes when openraft stops.
+            while role.changed().await.is_ok() {}
+            metrics.borrow().running_state.clone().err()
+        };
         let mut diverged = inner.digests.watch_divergence();
         tokio::select! {
             biased;
@@ -646,8 +652,7 @@ impl<S: ReplicatedState> Consensus<S> {
                 _ => RaftFault::DiskWiped,
             },
             fault = inner.machine.leaves().wait_for_failure() => RaftFault::Store(fault),
-            stopped = metrics.wait_for(|now| now.running_state.is_err()) => {
-                let why = stopped.ok().and_then(|now| now.running_state.clone().err());
+            why = stopped => {
                 match (inner.log.fault(), inner.machine.fault()) {
                     (Some(fault), _) => RaftFault::Store(fault),
                     (None, Some(fault)) => RaftFault::StateMachine(fault),
