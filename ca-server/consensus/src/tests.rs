@@ -16,6 +16,7 @@ mod crashes;
 mod distance;
 mod divergence;
 mod formats;
+mod group_commit;
 mod harness;
 mod leaf_blocks;
 mod links;

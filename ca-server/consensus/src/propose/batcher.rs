@@ -1,7 +1,7 @@
 //! Batches queued commands into log entries and assigns their timestamps.
 //!
 //! - The next entry is submitted when the previous one is durable locally, so commands accumulate while the disk is
-//!   busy.
+//!   busy. Under sustained load, bulk commands also wait for each other ([`GroupCommit`]).
 //! - Entries are only timestamped using a clock that is known to be in sync.
 //! - An entry that openraft rejects before it reaches the log is reported as refused.
 //! - If openraft never reports the outcome of an entry, later entries are not blocked.
@@ -14,10 +14,11 @@ use mintmark_runtime::task::Tasks;
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use self::backlog::Backlog;
+use self::backlog::{Backlog, bulk_size};
 use super::{PendingCommand, ProposeOutcome};
 use crate::batch::{LogBatch, WriteStage};
 use crate::clocks::MemberClocks;
+use crate::group_commit::GroupCommit;
 use crate::state_machine::ApplyProgress;
 use crate::type_config::{NodeId, Raft};
 
@@ -47,6 +48,7 @@ impl ProposalBatcher {
         let token = self.tasks.cancellation_token();
         let mut last_time_ms = i64::MIN;
         let mut backlog = Backlog::default();
+        let mut group = GroupCommit::default();
         loop {
             // A leader that has lost its followers cannot apply entries. Without this limit, it would fill its log with
             // entries that may turn out to be void.
@@ -63,7 +65,7 @@ impl ProposalBatcher {
                     () = token.cancelled() => return,
                 }
             }
-            backlog.receive_ready(&mut self.pending);
+            backlog.receive_group(&mut self.pending, &group).await;
             // Read the time and clock state together. If the clock jumps afterwards, the next read detects it.
             let (time, state) = self.clocks.read_time();
             // Report the commands as not accepted so that the proposers retry, by which time another server may be the
@@ -78,6 +80,7 @@ impl ProposalBatcher {
             if gathered.is_empty() {
                 continue;
             }
+            let (callers, size) = (gathered.len(), bulk_size(&gathered));
             let (commands, verdicts) = stamp(gathered, last_time_ms);
             let (batch, mut stage) = LogBatch::for_proposal(&commands);
             let (done, mut finished) = oneshot::channel::<()>();
@@ -95,6 +98,10 @@ impl ProposalBatcher {
                 }
             };
             backlog.receive_until(&mut self.pending, written).await;
+            match size.zip(backlog.bulk_size()) {
+                Some((size, queued)) => group.record(callers + backlog.len(), size + queued),
+                None => group.record_early(),
+            }
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::{NodeId, RaftRole};
 const SECOND: Duration = Duration::from_secs(1);
 const STALL: Duration = Duration::from_millis(500);
 
-fn delay_writes(cluster: &mut Cluster, node: NodeId, delay: Duration) {
+pub fn delay_writes(cluster: &mut Cluster, node: NodeId, delay: Duration) {
     let disk = cluster
         .disks
         .entry(node)

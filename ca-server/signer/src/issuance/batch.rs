@@ -2,7 +2,8 @@
 //!
 //! A `Committed` is created only in this module, after this server has applied the command that accepted the intent. It
 //! is not `Clone` and is never stored. Intents are only held back for batching while an earlier command is being
-//! committed. `mintmark_state` decides whether an intent is accepted, and `release` signs the SVID.
+//! committed, or under sustained load ([`GroupCommit`]). `mintmark_state` decides whether an intent is accepted, and
+//! `release` signs the SVID.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use mintmark_consensus::{Consensus, ProposeError};
+use mintmark_consensus::{Consensus, GroupCommit, ProposeError};
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::raft::v1::{
@@ -336,14 +337,24 @@ struct BatchWorker {
 struct Pipeline {
     /// Each future resolves to its key in `commands`.
     running: FuturesUnordered<BoxFuture<'static, u64>>,
-    /// The proposal time and intent count of each in-flight command, oldest first.
-    commands: BTreeMap<u64, (Instant, usize)>,
+    /// Oldest first.
+    commands: BTreeMap<u64, InFlightCommand>,
     next_key: u64,
+    /// The most callers that were waiting at once since the pipeline was last empty.
+    callers_peak: usize,
+    /// Counts callers, whose number is steadier than that of their intents.
+    group: GroupCommit,
+}
+
+struct InFlightCommand {
+    proposed_at: Instant,
+    callers: usize,
+    intents: usize,
 }
 
 impl Pipeline {
     fn has_room(&self) -> bool {
-        let intents: usize = self.commands.values().map(|(_, intents)| intents).sum();
+        let intents: usize = self.commands.values().map(|one| one.intents).sum();
         self.commands.len() < IN_FLIGHT_COMMANDS_MAX && intents < IN_FLIGHT_INTENTS_MAX
     }
 
@@ -351,16 +362,36 @@ impl Pipeline {
     /// sync on every server, so intents are batched while a command is being committed. Under load, the in-flight
     /// commands span one commit latency.
     fn next_due(&self) -> Option<Instant> {
-        let (_, (oldest, _)) = self.commands.first_key_value()?;
-        let (_, (newest, _)) = self.commands.last_key_value()?;
-        let spacing = (*newest - *oldest) / PIPELINE_DEPTH;
-        Some(*newest + spacing.max(COMMAND_SPACING_MIN))
+        let oldest = self.commands.values().next()?.proposed_at;
+        let newest = self.commands.values().next_back()?.proposed_at;
+        let spacing = (newest - oldest) / PIPELINE_DEPTH;
+        Some(newest + spacing.max(COMMAND_SPACING_MIN))
     }
 
-    fn push(&mut self, intents: usize, commit: impl Future<Output = ()> + Send + 'static) {
+    fn finish(&mut self, key: u64, pending_callers: usize) {
+        let in_flight: usize = self.commands.values().map(|one| one.callers).sum();
+        self.callers_peak = self.callers_peak.max(in_flight + pending_callers);
+        self.commands.remove(&key);
+        if self.commands.is_empty() {
+            let callers = std::mem::take(&mut self.callers_peak);
+            self.group.record(callers, callers);
+        }
+    }
+
+    fn push(
+        &mut self,
+        callers: usize,
+        intents: usize,
+        commit: impl Future<Output = ()> + Send + 'static,
+    ) {
         let key = self.next_key;
         self.next_key = key.wrapping_add(1);
-        self.commands.insert(key, (Instant::now(), intents));
+        let command = InFlightCommand {
+            proposed_at: Instant::now(),
+            callers,
+            intents,
+        };
+        self.commands.insert(key, command);
         self.running.push(Box::pin(async move {
             commit.await;
             key
@@ -377,7 +408,7 @@ impl BatchWorker {
                 Some(oldest) if !self.pipeline.has_room() => {
                     Some(oldest.queued_at + INTENT_WAIT_MAX)
                 }
-                Some(_) => match self.pipeline.next_due() {
+                Some(_) => match self.pipeline.next_due().or_else(|| self.hold_for_group()) {
                     Some(due) if !is_full && due > Instant::now() => Some(due),
                     _ => {
                         self.propose_pending().await;
@@ -395,7 +426,7 @@ impl BatchWorker {
                 biased;
                 () = self.token.cancelled() => break,
                 Some(key) = self.pipeline.running.next() => {
-                    self.pipeline.commands.remove(&key);
+                    self.pipeline.finish(key, self.pending.len());
                 }
                 job = self.jobs.recv(), if has_room => match job {
                     Some(job) => {
@@ -409,6 +440,19 @@ impl BatchWorker {
         }
         // Commands that were already proposed may still be applied, and their callers are waiting for the results.
         while self.pipeline.running.next().await.is_some() {}
+    }
+
+    /// Returns until when to wait for more callers although the pipeline is empty.
+    fn hold_for_group(&mut self) -> Option<Instant> {
+        if self.pending_intents() >= GroupCommit::FULL_SIZE {
+            return None;
+        }
+        let due = self.pipeline.group.hold_until(self.pending.len())?;
+        // The expected callers may be waiting for these slots.
+        for job in &mut self.pending {
+            job.slot = None;
+        }
+        Some(due)
     }
 
     fn pending_intents(&self) -> usize {
@@ -457,7 +501,7 @@ impl BatchWorker {
             let sent = intents.len();
             let proposal = (self.propose)(IssueBatch { intents }, actor);
             let (shedder, clock) = (Arc::clone(&self.shedder), Arc::clone(&self.clock));
-            self.pipeline.push(sent, async move {
+            self.pipeline.push(batch.len(), sent, async move {
                 let result = proposal.await;
                 distribute(batch, sent, result, &*shedder, clock.now());
             });

@@ -11,9 +11,11 @@ use mintmark_proto::mintmark::raft::v1::{Intent, command::Body};
 use mintmark_state::ISSUANCE_CLOCK_SKEW_MAX;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout_at;
 
 use super::super::{PendingCommand, ProposeOutcome};
 use super::answer;
+use crate::group_commit::GroupCommit;
 
 /// Maximum number of commands per log entry.
 const BATCH_COMMANDS_MAX: usize = 256;
@@ -38,17 +40,21 @@ impl Backlog {
         self.regular.is_empty() && self.bulk.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.regular.len() + self.bulk.len()
+    }
+
+    pub(super) fn bulk_size(&self) -> Option<usize> {
+        bulk_size(self.regular.iter().chain(&self.bulk))
+    }
+
     fn has_room(&self) -> bool {
         self.regular.len() < REGULAR_MAX
     }
 
     pub(super) fn push(&mut self, pending: PendingCommand) {
-        let limit = match pending.command.body {
-            Some(Body::IssueBatch(_)) => BULK_MAX,
-            Some(Body::AttestNode(_) | Body::RecordResume(_) | Body::ExchangeToken(_)) => {
-                ENROLMENTS_MAX
-            }
-            _ => return self.regular.push_back(pending),
+        let Some((_, limit)) = size_and_queue_limit(&pending) else {
+            return self.regular.push_back(pending);
         };
         while self.bulk.front().is_some_and(is_abandoned) {
             self.bulk.pop_front();
@@ -61,13 +67,28 @@ impl Backlog {
     }
 
     /// Takes the commands that are already in the channel.
-    pub(super) fn receive_ready(&mut self, channel: &mut mpsc::Receiver<PendingCommand>) {
+    fn receive_ready(&mut self, channel: &mut mpsc::Receiver<PendingCommand>) {
         for _ in 0..channel.len() {
             if self.has_room()
                 && let Ok(pending) = channel.try_recv()
             {
                 self.push(pending);
             }
+        }
+    }
+
+    /// Receives commands until the next entry is due. Any regular command makes it due.
+    pub(super) async fn receive_group(
+        &mut self,
+        channel: &mut mpsc::Receiver<PendingCommand>,
+        group: &GroupCommit,
+    ) {
+        self.receive_ready(channel);
+        while let Some(due) = self.bulk_size().and_then(|size| group.hold_until(size))
+            && let Ok(Some(pending)) = timeout_at(due, channel.recv()).await
+        {
+            self.push(pending);
+            self.receive_ready(channel);
         }
     }
 
@@ -120,6 +141,25 @@ impl Backlog {
         }
         entry
     }
+}
+
+/// Classifies a bulk command. Returns `None` for a regular one.
+fn size_and_queue_limit(pending: &PendingCommand) -> Option<(usize, usize)> {
+    match pending.command.body.as_ref()? {
+        Body::IssueBatch(batch) => Some((batch.intents.len(), BULK_MAX)),
+        Body::AttestNode(_) | Body::RecordResume(_) | Body::ExchangeToken(_) => {
+            Some((1, ENROLMENTS_MAX))
+        }
+        _ => None,
+    }
+}
+
+/// Counts the intents and enrolments. Returns `None` if there is also a regular command.
+pub(super) fn bulk_size<'a>(
+    commands: impl IntoIterator<Item = &'a PendingCommand>,
+) -> Option<usize> {
+    let classes = commands.into_iter().map(size_and_queue_limit);
+    classes.map(|class| class.map(|(size, _)| size)).sum()
 }
 
 /// Whether the proposer has stopped waiting, in which case the command was never accepted.

@@ -101,7 +101,7 @@ async fn beyond_the_queue_a_server_says_at_once_that_it_is_overloaded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_a_timer_while_nothing_is_being_committed() {
+async fn a_short_burst_waits_for_no_timer() {
     let bed = TestBatcher::new(MS).await;
     for callers in [1, 1, 8, 1, 64, 8, 1] {
         for took in join_all((0..callers).map(|_| bed.commit(None, 1))).await {
@@ -109,6 +109,29 @@ async fn nobody_waits_for_a_timer_while_nothing_is_being_committed() {
         }
     }
     assert_eq!(bed.commands(), [1, 1, 8, 1, 64, 8, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn steady_callers_share_each_command_and_a_lone_caller_is_not_delayed() {
+    // Groups grow only by callers that arrive during a commit, and the paused clock has steps of 1 ms.
+    let latency = MS * 2;
+    let bed = TestBatcher::new(latency).await;
+    let call_repeatedly = async |pause: u32| {
+        for _ in 0..100 {
+            sleep(MS * pause).await;
+            bed.commit(None, 1).await.unwrap();
+        }
+    };
+    let started = Instant::now();
+    join_all((1..=8).map(call_repeatedly)).await;
+    // The slowest caller needs 1 s by itself.
+    assert!(started.elapsed() < MS * 1_200, "{:?}", started.elapsed());
+    let commands = bed.commands();
+    assert!(commands.len() < 150, "{commands:?}");
+    bed.commit(None, 1).await.unwrap();
+    for count in (1..40).rev() {
+        assert_eq!(bed.commit(None, count).await.unwrap(), latency);
+    }
 }
 
 #[tokio::test(start_paused = true)]

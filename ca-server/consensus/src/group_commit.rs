@@ -1,0 +1,59 @@
+//! Decides how long a busy server delays a commit, so that concurrent callers share it.
+//!
+//! A commit costs a sync and about 36 KiB of writes on every server, however little it contains. A group is therefore
+//! held until it is as large as the load during the previous commit. A fixed set of callers is soon committed together
+//! without waiting for a timer, and a stream of several hundred per second is committed once per `COMMIT_INTERVAL`.
+//! Groups do not grow in a stream that is slower than one caller per `DELAY_PER_CALLER`.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The target interval between commits under sustained load, and the longest delay.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
+/// How far commits may run ahead of that interval, so that a burst of 20 is never delayed.
+const BURST: Duration = Duration::from_secs(1);
+/// A small group saves little, so it is not worth a long delay.
+const DELAY_PER_CALLER: Duration = Duration::from_millis(5);
+
+/// The recent load of one queue. Sizes are in a unit of the queue's choice.
+#[derive(Debug, Default)]
+pub struct GroupCommit {
+    callers: usize,
+    size: usize,
+    /// When the next commit would be due if the earlier ones had kept to `COMMIT_INTERVAL`.
+    scheduled: Option<Instant>,
+    deadline: Option<Instant>,
+}
+
+impl GroupCommit {
+    /// Number of SVIDs or enrolments that share a commit well enough to need no delay.
+    pub const FULL_SIZE: usize = 32;
+
+    /// Returns until when to hold a group of this size, or `None` to commit it now.
+    #[must_use]
+    pub fn hold_until(&self, size: usize) -> Option<Instant> {
+        let expects_more = self.callers > 1 && size < self.size.min(Self::FULL_SIZE);
+        self.deadline
+            .filter(|deadline| expects_more && *deadline > Instant::now())
+    }
+
+    /// Records a finished commit. The load includes the callers that queued behind it.
+    pub fn record(&mut self, callers: usize, size: usize) {
+        let now = Instant::now();
+        let scheduled = self.scheduled.unwrap_or(now).clamp(now, now + BURST) + COMMIT_INTERVAL;
+        let delay_max = DELAY_PER_CALLER.saturating_mul(callers.try_into().unwrap_or(u32::MAX));
+        let delay = (scheduled - now).saturating_sub(BURST).min(delay_max);
+        *self = Self {
+            callers,
+            size,
+            scheduled: Some(scheduled),
+            deadline: Some(now + delay),
+        };
+    }
+
+    /// Records a commit that could not wait for its group, and so does not measure the load.
+    pub(crate) fn record_early(&mut self) {
+        self.record(self.callers, self.size);
+    }
+}
