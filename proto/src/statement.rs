@@ -106,6 +106,8 @@ pub struct VerifiedStatement {
     /// Whether the statement lists the authorities that servers can recover after a restore. Older releases do not
     /// include this list.
     pub lists_authorities: bool,
+    /// Whether the statement also answers the nonces of other callers.
+    pub is_shared: bool,
 }
 
 /// Fetches and verifies a statement. Without a `pin`, the presented key is trusted, so the server must already be
@@ -141,6 +143,7 @@ pub fn statement_request(
     GetStatementRequest {
         nonce,
         known: last_known_statement,
+        accepts_batch: false,
     }
 }
 
@@ -190,7 +193,7 @@ pub fn verify_statement_response(
         .map_err(StatementError::InvalidSignature)?;
     let statement = Statement::decode(response.statement.as_slice())
         .map_err(|_| StatementError::refused("it is malformed"))?;
-    if statement.nonce != nonce {
+    if statement.nonce != nonce && !statement.batch_nonces.iter().any(|one| one == nonce) {
         return Err(StatementError::refused("it does not match the request"));
     }
     if statement.trust_domain != domain.as_str() {
@@ -213,6 +216,7 @@ pub fn verify_statement_response(
         pin,
         log_vkey: statement.log_vkey,
         lists_authorities: !statement.authorities.is_empty(),
+        is_shared: statement.batch_nonces.len() > 1,
     })
 }
 

@@ -411,7 +411,10 @@ async fn agents_that_send_no_nonce_share_a_statement_until_the_bundle_changes() 
     let (agent, other) = (Agent::new(&server).await, Agent::new(&server).await);
     let ask = async |agent: &Agent, nonce: &[u8]| {
         let nonce = nonce.to_vec();
-        let asked = wire::GetStatementRequest { nonce, known: None };
+        let asked = wire::GetStatementRequest {
+            nonce,
+            ..Default::default()
+        };
         let signed = agent.push().get_statement(asked).await;
         signed.unwrap().into_inner()
     };
@@ -419,6 +422,23 @@ async fn agents_that_send_no_nonce_share_a_statement_until_the_bundle_changes() 
     assert_eq!(ask(&other, b"").await, shared);
     let own = ask(&other, b"other").await;
     assert_ne!(own.statement, shared.statement);
+    // Release 0.4 does not set the flag, and expects its nonce in the original field.
+    for accepts_batch in [false, true] {
+        let asked = wire::GetStatementRequest {
+            nonce: vec![7],
+            known: None,
+            accepts_batch,
+        };
+        let signed = agent
+            .push()
+            .get_statement(asked)
+            .await
+            .unwrap()
+            .into_inner();
+        let statement: wire::Statement = prost::Message::decode(&*signed.statement).unwrap();
+        assert_eq!(statement.nonce == [7], !accepts_batch);
+        assert_eq!(statement.batch_nonces == [[7]], accepts_batch);
+    }
 
     let before = bundle(&server).await.sequence;
     let kind = AuthorityKind::Jwt.into();

@@ -15,6 +15,10 @@ pub struct GetStatementRequest {
     /// discover lost authorities.
     #[prost(message, optional, tag = "2")]
     pub known: ::core::option::Option<GetStatementResponse>,
+    /// Allows the server to return the nonce in `Statement.batch_nonces`. It may then delay the response briefly, to sign
+    /// once for many callers. Release 0.4 ignores this field.
+    #[prost(bool, tag = "3")]
+    pub accepts_batch: bool,
 }
 /// `statement` is the encoded Statement; both signatures are by the
 /// trust-domain key over "mintmark-statement-v1\0" || statement.
@@ -54,6 +58,9 @@ pub struct Statement {
     /// upstream root.
     #[prost(message, repeated, tag = "9")]
     pub authorities: ::prost::alloc::vec::Vec<super::super::state::v1::Authority>,
+    /// Replaces `nonce` for requests with `accepts_batch`: the nonces of all requests that this statement answers.
+    #[prost(bytes = "vec", repeated, tag = "10")]
+    pub batch_nonces: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetResumeNonceRequest {

@@ -102,6 +102,24 @@ fn a_statement_by_the_pinned_key_is_believed_and_without_a_pin_the_key_is_learne
 }
 
 #[test]
+fn a_statement_for_a_batch_must_list_the_nonce() {
+    let server = Server::new();
+    let is_shared = |nonces: &[&str]| {
+        let response = server.sign(&Statement {
+            nonce: Vec::new(),
+            batch_nonces: nonces.iter().map(|one| one.as_bytes().to_vec()).collect(),
+            ..server.statement()
+        });
+        let verified = check(&response, Some(server.pin()), (0, 0));
+        verified.ok().map(|verified| verified.is_shared)
+    };
+    assert_eq!(is_shared(&["nonce"]), Some(false));
+    assert_eq!(is_shared(&["other", "nonce"]), Some(true));
+    assert_eq!(is_shared(&["non", "ce", ""]), None);
+    assert_eq!(is_shared(&[]), None);
+}
+
+#[test]
 fn whatever_is_wrong_with_it_a_statement_is_refused() {
     let (server, other) = (Server::new(), Server::new());
     let statement = server.statement();

@@ -67,7 +67,11 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         request: Request<wire::GetStatementRequest>,
     ) -> Result<Response<wire::GetStatementResponse>, Status> {
         let (caller, _) = self.guard.authorize(&request, Action::GetStatement).await?;
-        let wire::GetStatementRequest { nonce, known } = request.into_inner();
+        let wire::GetStatementRequest {
+            nonce,
+            known,
+            accepts_batch,
+        } = request.into_inner();
         if nonce.len() > NONCE_MAX {
             Err(ApiError::TooLarge {
                 item_name: "the nonce",
@@ -83,10 +87,19 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         // Do this first, so that the response includes the recovered authorities.
         self.begin_next_epoch_on_conflict(known.as_ref()).await;
         self.guard.readmit_authorities(known.as_ref()).await;
-        let signed = self.statements.sign(nonce);
-        if let Some(slot) = slot {
-            slot.release_after_yield().await;
-        }
+        let signing = async {
+            match accepts_batch && !nonce.is_empty() {
+                true => self.statements.sign_in_batch(nonce).await,
+                false => self.statements.sign(nonce),
+            }
+        };
+        // The wait for a batch is not load, so the slot does not cover it.
+        let release = async {
+            if let Some(slot) = slot {
+                slot.release_after_yield().await;
+            }
+        };
+        let (signed, ()) = futures_util::future::join(signing, release).await;
         Ok(Response::new(signed.map_err(ApiError::from)?))
     }
 

@@ -14,7 +14,10 @@ use parking_lot::Mutex;
 use prost::Message;
 use thiserror::Error;
 
+use self::nonce_batches::NonceBatches;
 use crate::vault::keyring::{Keyring, KeyringError, SealedTrustDomainKey};
+
+mod nonce_batches;
 
 /// An error signing a statement.
 #[derive(Debug, Error)]
@@ -31,6 +34,7 @@ pub struct StatementSigner {
     keyring: Arc<Keyring>,
     /// The last statement without a nonce.
     cached: Arc<Mutex<Option<(Statement, GetStatementResponse)>>>,
+    batches: Arc<NonceBatches<GetStatementResponse>>,
 }
 
 impl StatementSigner {
@@ -38,6 +42,7 @@ impl StatementSigner {
         Self {
             keyring,
             cached: Arc::default(),
+            batches: Arc::default(),
         }
     }
 
@@ -65,6 +70,23 @@ impl StatementSigner {
         Ok(signed)
     }
 
+    /// Signs one statement for this nonce and those of concurrent callers.
+    ///
+    /// # Errors
+    /// As [`Self::sign`].
+    pub async fn sign_in_batch(
+        &self,
+        nonce: Vec<u8>,
+    ) -> Result<GetStatementResponse, MakeStatementError> {
+        let sign = |nonces: Vec<Vec<u8>>| {
+            let consensus = &self.keyring.consensus;
+            let (mut statement, key) = consensus.read(|state| self.draft(state, Vec::new()))?;
+            statement.batch_nonces = nonces;
+            self.sign_draft(&statement, &key)
+        };
+        self.batches.sign(nonce, sign).await
+    }
+
     fn draft(
         &self,
         state: &State,
@@ -84,6 +106,7 @@ impl StatementSigner {
                 .map(ToString::to_string)
                 .unwrap_or_default(),
             authorities: state.public_bundle_authorities(),
+            batch_nonces: Vec::new(),
         };
         let key = SealedTrustDomainKey::find(state, self.keyring.node_id())?;
         Ok((statement, key))

@@ -85,7 +85,12 @@ async fn every_issuing_path_sheds_before_it_parses_a_csr_and_logs_nothing() {
     });
     let connection = resume.extensions_mut().get_mut::<ConnectionInfo>();
     connection.unwrap().tls_exporter = Some([1; 32]);
-    let statement = |nonce| anonymous_request(own::GetStatementRequest { nonce, known: None });
+    let statement = |nonce| {
+        anonymous_request(own::GetStatementRequest {
+            nonce,
+            ..Default::default()
+        })
+    };
     let token_exchange = anonymous_request(ExchangeTokenRequest::default());
     let x509 = request_with_chain(x509_request(vec![1]), &chain);
     let mut hints = vec![
