@@ -80,8 +80,10 @@ impl ListenerLimits {
         let unauthenticated = self
             .unauthenticated
             .map_or(unauthenticated, |wanted| wanted.min(all.div_ceil(2)));
+        // A fleet behind one address needs a connection per enrolling agent. The listener keeps the other half for
+        // addresses with few connections.
         let per_address = unauthenticated
-            .div_ceil(4)
+            .div_ceil(2)
             .max(defaults.max_anonymous_connections_per_ip);
         ConnectionLimits {
             max_connections: all,
@@ -193,7 +195,9 @@ mod tests {
         let limits = ListenerLimits::default().resolve(tcp_connections_within(20_000));
         assert!(limits.max_connections >= 10_000 + limits.max_anonymous_connections);
         assert!(limits.max_handshakes / 2 >= 5_000);
-        assert!(limits.max_anonymous_connections_per_ip * 4 <= limits.max_anonymous_connections);
+        assert!(limits.max_anonymous_connections_per_ip * 2 <= limits.max_anonymous_connections);
+        // Three servers have room for 5,000 agents that enrol from one address.
+        assert!(limits.max_anonymous_connections_per_ip * 3 >= 6_000);
     }
 
     #[test]
