@@ -439,11 +439,12 @@ impl AgentSvidManager {
         }
         let state = self.cache.current();
         let seen = state.bundle_epoch_and_sequence();
-        let Err(error) = self
-            .pinned_trust_domain_key
-            .fetch_newer_bundle(&self.servers, &self.trust, seen)
-            .await
-        else {
+        let (pinned, servers, trust) = (&self.pinned_trust_domain_key, &self.servers, &self.trust);
+        let fetched = match own {
+            Some(_) => pinned.fetch_newer_bundle(servers, trust, seen).await,
+            None => Box::pin(pinned.fetch_first_bundle(servers, trust, &self.tls, seen)).await,
+        };
+        let Err(error) = fetched else {
             return Ok(None);
         };
         let joined = own.filter(|_| error.is_signed_by_other_key());

@@ -211,6 +211,13 @@ impl AuditLogChecker {
     }
 
     async fn look_up(&self, expected: &ExpectedLeaf) {
+        {
+            // If this key is outdated, `ask_anew` replaces it before anything is reported.
+            let mut known = self.log_key.lock().await;
+            if known.is_none() {
+                *known = self.pinned_trust_domain_key.enrolment_log_key();
+            }
+        }
         let mut answer = self.ask_all(expected).await;
         for _ in 1..ATTEMPTS_MAX {
             if matches!(answer, CheckResult::Proved | CheckResult::Missing(_)) {

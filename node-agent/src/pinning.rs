@@ -35,7 +35,9 @@ use crate::{
     trust::{BundleUpdateOutcome, ServerTrust},
 };
 
+mod first_bundle;
 mod saved_statement;
+mod statement_connection;
 
 /// Number of consecutive failures between attempts to refetch the bundle.
 const RECHECK_AFTER_FAILURES: u32 = 5;
@@ -159,6 +161,19 @@ impl PinnedTrustDomainKey {
         trust: &ServerTrust,
         min_epoch_and_sequence: (u64, u64),
     ) -> Result<(), StatementError> {
+        let connect = |address| (self.unverified(address), ());
+        let fetching = self.fetch_bundle(servers, trust, min_epoch_and_sequence, connect);
+        fetching.await.map(drop)
+    }
+
+    /// Returns the accepted statement, its response time, and the value that `connect` returned with its channel.
+    async fn fetch_bundle<T>(
+        &self,
+        servers: &ServerClient,
+        trust: &ServerTrust,
+        min_epoch_and_sequence: (u64, u64),
+        connect: impl Fn(Address) -> (Channel, T),
+    ) -> Result<(VerifiedStatement, Duration, T), StatementError> {
         let Some(pin) = self.pin() else {
             return Err(match trust.expired_at(self.host.clock.now()) {
                 Some(until) => StatementError::TrustBundleExpired { until },
@@ -168,16 +183,22 @@ impl PinnedTrustDomainKey {
         let mut replaced = trust.watch_bundle_changes();
         replaced.mark_unchanged();
         let ask = async |address| {
-            let asked = self.unverified_statement(address, pin, min_epoch_and_sequence);
-            let statement = asked.await?;
+            let (channel, connection) = connect(address);
+            let started = tokio::time::Instant::now();
+            let asked = self.unverified_statement(channel, pin, min_epoch_and_sequence);
+            let (statement, signed) = asked.await?;
+            let waited = started.elapsed();
             if trust.update(Arc::clone(&statement.trust)) == BundleUpdateOutcome::Older {
                 return Err(StatementError::refused(
                     "it is older than the state that this agent has since received",
                 ));
             }
             self.remember(&statement).await;
+            self.kept.offer(&statement, signed);
             let is_news = replaced.has_changed().unwrap_or(false);
-            is_news.then_some(()).ok_or(StatementError::BundleUnchanged)
+            is_news
+                .then_some((statement, waited, connection))
+                .ok_or(StatementError::BundleUnchanged)
         };
         // After any invalid statement, try another server. Stop once a majority has nothing new.
         let by_other_key = Mutex::new(None);
@@ -200,15 +221,13 @@ impl PinnedTrustDomainKey {
         } else {
             servers.for_enrolment()
         };
-        if let Err(error) = servers.call_any(ask, judge).await {
-            // An error from an unreachable server must not hide the fact that other servers use a different key, which
-            // requires operator action.
-            let other = by_other_key.into_inner();
-            return Err(other.unwrap_or(error));
-        }
+        let fetched = servers.call_any(ask, judge).await;
+        // An error from an unreachable server must not hide the fact that other servers use a different key, which
+        // requires operator action.
+        let fetched = fetched.map_err(|error| by_other_key.into_inner().unwrap_or(error))?;
         tracing::info!("updated the bundle from a statement signed by the trust-domain key");
         trust.save().await;
-        Ok(())
+        Ok(fetched)
     }
 
     /// Like [`Self::fetch_newer_bundle`], but sends one request to one server. `limit` excludes saving the bundle.
@@ -252,23 +271,29 @@ impl PinnedTrustDomainKey {
     /// nothing by claiming to be overloaded.
     async fn unverified_statement(
         &self,
-        address: Address,
+        channel: Channel,
         pin: TrustDomainKeyPin,
         min_epoch_and_sequence: (u64, u64),
-    ) -> Result<VerifiedStatement, StatementError> {
-        let channel = self.unverified(address);
+    ) -> Result<(VerifiedStatement, GetStatementResponse), StatementError> {
         loop {
-            let question =
-                statement::statement_request(&*self.host.entropy, self.kept.to_response());
+            let question = self.batch_request(self.kept.to_response());
             let asked =
                 self.signed_statement(channel.clone(), question, Some(pin), min_epoch_and_sequence);
-            let answer = asked.await.map(|(statement, _)| statement);
+            let answer = asked.await;
             let delay = match &answer {
                 Err(StatementError::NoAnswer(status)) => overload_delay(status),
                 _ => None,
             };
             let Some(delay) = delay else { return answer };
             tokio::time::sleep(delay.max(SHED_RETRY_DELAY_MIN)).await;
+        }
+    }
+
+    /// Builds a request that a whole fleet may send at once, and that can afford to wait for a shared signature.
+    fn batch_request(&self, known: Option<GetStatementResponse>) -> GetStatementRequest {
+        GetStatementRequest {
+            accepts_batch: true,
+            ..statement::statement_request(&*self.host.entropy, known)
         }
     }
 
@@ -315,11 +340,11 @@ impl PinnedTrustDomainKey {
     /// Learns the pin over a verified connection, so that the agent can recover automatically if its bundle expires
     /// during an outage.
     pub async fn learn_pin(&self, verified_channel: Channel, min_epoch_and_sequence: (u64, u64)) {
-        match self
-            .statement(verified_channel, None, min_epoch_and_sequence)
-            .await
-        {
-            Ok(statement) => {
+        let question = self.batch_request(None);
+        let asked = self.signed_statement(verified_channel, question, None, min_epoch_and_sequence);
+        match asked.await {
+            Ok((statement, signed)) => {
+                self.kept.offer(&statement, signed);
                 tracing::info!(
                     pin = hex::encode(statement.pin),
                     "learned the trust-domain key"
@@ -375,7 +400,8 @@ impl PinnedTrustDomainKey {
 
     /// Like [`Self::is_server_behind`], for the server on a specific channel.
     pub async fn is_behind(&self, channel: Channel, min_epoch_and_sequence: (u64, u64)) -> bool {
-        let asked = self.statement(channel, self.pin(), min_epoch_and_sequence);
+        let question = statement::statement_request(&*self.host.entropy, None);
+        let asked = self.signed_statement(channel, question, self.pin(), min_epoch_and_sequence);
         let answer = tokio::time::timeout(FRESHNESS_PROOF_TIMEOUT, asked).await;
         matches!(answer, Ok(Err(StatementError::Outdated)))
     }
@@ -389,30 +415,24 @@ impl PinnedTrustDomainKey {
         &self,
         verified_channel: Channel,
     ) -> Result<(u64, String), StatementError> {
-        let entropy = self.host.entropy.as_ref();
-        let asked = statement::fetch_statement(
+        let asked = statement::fetch_signed_statement(
             verified_channel,
-            entropy,
+            self.batch_request(None),
             &self.trust_domain,
             self.pin(),
             (0, 0),
         );
-        let statement = asked.await?;
+        let (statement, _) = asked.await?;
         if statement.log_vkey.is_empty() {
             return Err(StatementError::refused("it does not identify an audit log"));
         }
         Ok((statement.position.0, statement.log_vkey))
     }
 
-    async fn statement(
-        &self,
-        channel: Channel,
-        pin: Option<TrustDomainKeyPin>,
-        min_epoch_and_sequence: (u64, u64),
-    ) -> Result<VerifiedStatement, StatementError> {
-        let question = statement::statement_request(&*self.host.entropy, None);
-        let asked = self.signed_statement(channel, question, pin, min_epoch_and_sequence);
-        asked.await.map(|(statement, _)| statement)
+    /// Returns the epoch and audit log key from the statement that this process enrolled with, if any.
+    #[must_use]
+    pub fn enrolment_log_key(&self) -> Option<(u64, String)> {
+        self.kept.first_log_key()
     }
 
     /// Fetches a verified statement together with its signed form.

@@ -51,6 +51,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(12);
 /// Timeout for a ping response. Disconnecting from a server that is merely slow would add a handshake to its load.
 /// Pending calls are hedged, so they do not wait for this timeout.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A patient call waits twice this long in any case, so an earlier health check would only add load.
+const PATIENT_HEALTH_CHECK_DELAY: Duration = Duration::from_secs(5);
 /// Minimum remaining validity at which an SVID can tolerate many slow renewal attempts.
 const PATIENT_RENEWAL_REMAINING_MIN: Duration = Duration::from_mins(10);
 
@@ -222,6 +224,15 @@ impl ServerClient {
         })
     }
 
+    /// Sends calls to this server over `channel` until the agent gets an SVID. The server must have been verified.
+    pub fn use_channel(&self, address: &Address, channel: Channel) {
+        self.with(|known| {
+            let connection = known.connections.wrap(address, channel);
+            known.connections.keep(&connection);
+        });
+        self.connections_changed.wake();
+    }
+
     /// Opens an additional connection, which calls use only if the update stream moves to it.
     #[must_use]
     pub fn separate_connection(&self, address: &Address) -> Connection {
@@ -375,7 +386,11 @@ impl ServerClient {
         postponement: &HedgePostponement,
     ) -> Infallible {
         let started = Instant::now();
-        tokio::time::sleep(response_times.liveness_check_delay()).await;
+        let delay = match self.is_patient {
+            true => PATIENT_HEALTH_CHECK_DELAY,
+            false => response_times.liveness_check_delay(),
+        };
+        tokio::time::sleep(delay).await;
         if let Some(channel) = self.with(|known| known.connections.get(server))
             && Box::pin(check_health(channel)).await.is_ok()
         {

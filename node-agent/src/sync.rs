@@ -162,7 +162,10 @@ impl UpdateStream {
         let mut backoff = Backoff::new(RECONNECT_DELAY_FIRST, OUTAGE_RETRY_MAX);
         let mut next: Option<Box<OpenStream>> = None;
         let mut doubt = BundleRecheck::default();
-        let (mut suspected, mut is_after_renewal) = (false, false);
+        let mut suspected = false;
+        // A new agent's first stream also follows a response from its server, possibly in a crowd.
+        let mut is_after_renewal =
+            self.own_svid.svid().is_none() && self.cache.current().position.is_none();
         loop {
             let session = match next.take() {
                 Some(session) => Ok(*session),

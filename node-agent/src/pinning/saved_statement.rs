@@ -37,12 +37,24 @@ struct StatementRecord {
     signed: GetStatementResponse,
 }
 
+impl StatementRecord {
+    fn new(statement: &VerifiedStatement, signed: GetStatementResponse) -> Self {
+        Self {
+            position: statement.position,
+            log_vkey: statement.log_vkey.clone(),
+            signed,
+        }
+    }
+}
+
 /// The saved statement. Clones share state.
 #[derive(Clone, Debug)]
 pub struct SavedTrustStatement {
     host: Host,
     file: PathBuf,
     statement_record: Arc<Mutex<Option<StatementRecord>>>,
+    /// The statement that gave a new agent its bundle or its pin.
+    first: Arc<Mutex<Option<StatementRecord>>>,
 }
 
 fn decode(bytes: &[u8]) -> Option<StatementRecord> {
@@ -70,7 +82,21 @@ impl SavedTrustStatement {
             host,
             file,
             statement_record: Arc::new(Mutex::new(kept)),
+            first: Arc::default(),
         }
+    }
+
+    /// Holds a new agent's statement, so that it is not requested again. It must be fresh and signed by the pinned key.
+    pub fn offer(&self, statement: &VerifiedStatement, signed: GetStatementResponse) {
+        if statement.lists_authorities && self.statement_record.lock().is_none() {
+            *self.first.lock() = Some(StatementRecord::new(statement, signed));
+        }
+    }
+
+    pub fn first_log_key(&self) -> Option<(u64, String)> {
+        let first = self.first.lock();
+        let first = first.as_ref().filter(|first| !first.log_vkey.is_empty());
+        first.map(|first| (first.position.0, first.log_vkey.clone()))
     }
 
     /// Returns the statement in the form sent to servers.
@@ -95,6 +121,7 @@ impl SavedTrustStatement {
     /// Discards the statement after the cluster was replaced.
     pub fn forget(&self) {
         *self.statement_record.lock() = None;
+        *self.first.lock() = None;
         match self.host.disk.remove_file(&self.file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::error!(code = %code::DISK, %error, "failed to remove the last statement");
@@ -103,13 +130,8 @@ impl SavedTrustStatement {
         }
     }
 
-    async fn keep(&self, statement: VerifiedStatement, signed: GetStatementResponse) {
-        let bytes = signed.encode_to_vec();
-        let kept = StatementRecord {
-            position: statement.position,
-            log_vkey: statement.log_vkey,
-            signed,
-        };
+    async fn keep(&self, kept: StatementRecord) {
+        let bytes = kept.signed.encode_to_vec();
         *self.statement_record.lock() = Some(kept);
         let (disk, file) = (Arc::clone(&self.host.disk), self.file.clone());
         let write = move || disk.write_atomic(&file, &bytes, MODE_PUBLIC);
@@ -155,6 +177,11 @@ impl PinnedTrustDomainKey {
             return false;
         };
         let min_epoch_and_sequence = cache.current().bundle_epoch_and_sequence();
+        let first = self.kept.first.lock().clone();
+        if let Some(first) = first.filter(|first| first.position == min_epoch_and_sequence) {
+            self.kept.keep(first).await;
+            return true;
+        }
         // Omit the nonce, so that the server can sign once for all agents. The connection is verified, and stale
         // statements are rejected.
         let question = GetStatementRequest::default();
@@ -166,7 +193,9 @@ impl PinnedTrustDomainKey {
         );
         match asked.await {
             Ok((statement, signed)) if statement.lists_authorities => {
-                self.kept.keep(statement, signed).await;
+                self.kept
+                    .keep(StatementRecord::new(&statement, signed))
+                    .await;
                 true
             }
             Ok(_) => false,

@@ -171,7 +171,7 @@ async fn has_counted(agent: &RunningAgent, place: &str, count: usize) -> bool {
     probe(agent, "/metrics").await.contains(&sample)
 }
 
-async fn counted(agent: &RunningAgent, place: &str, count: usize) {
+pub async fn counted(agent: &RunningAgent, place: &str, count: usize) {
     let counting = async {
         while !has_counted(agent, place, count).await {
             tokio::time::sleep(Duration::from_millis(100)).await;

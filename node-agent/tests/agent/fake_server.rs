@@ -119,6 +119,9 @@ pub struct Inner {
     pub issued: Vec<(String, u64)>,
     pub servers: Vec<String>,
     pub log: FakeLog,
+    /// The name in the SVID that servers present.
+    pub server_id: SpiffeId,
+    pub handshakes: usize,
 }
 
 /// X.509 and JWT keys of one rotation.
@@ -267,6 +270,8 @@ impl World {
             issued: Vec::new(),
             servers: Vec::new(),
             log: FakeLog::default(),
+            server_id: SpiffeId::server_id(&domain()),
+            handshakes: 0,
         };
         Self {
             inner: Arc::new(Mutex::new(inner)),
@@ -601,7 +606,10 @@ fn server_svid(world: &World) -> impl Fn() -> Arc<X509Svid> + Send + Sync + 'sta
     let world = world.clone();
     move || {
         let key = SigningKey::generate(KeyAlgorithm::EcP256).unwrap();
-        let id = SpiffeId::server_id(&domain());
+        let id = world.with(|inner| {
+            inner.handshakes += 1;
+            inner.server_id.clone()
+        });
         let now = world.clock.now();
         let leaf = world
             .authority()

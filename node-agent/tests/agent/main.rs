@@ -23,6 +23,7 @@ mod broker_api;
 mod broker_endpoint;
 mod child;
 mod csi;
+mod enrolment;
 mod fake_log;
 mod fake_secrets;
 mod fake_server;
