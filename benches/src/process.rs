@@ -21,6 +21,15 @@ pub fn resident_mib(pid: u32) -> f64 {
     kib.unwrap_or(0.0) / 1024.0
 }
 
+/// Bytes that a process has caused to be written to storage. Only root can read this for a daemon that is not dumpable.
+pub fn written_bytes(pid: u32) -> Option<f64> {
+    let io = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    let line = io
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes:"));
+    line?.trim().parse().ok()
+}
+
 /// Open file descriptors of a process; 0 if they cannot be counted.
 pub fn open_descriptors(pid: u32) -> usize {
     let path = format!("/proc/{pid}/fd");

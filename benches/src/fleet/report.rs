@@ -60,6 +60,24 @@ impl Row {
             .with(&format!("{name}_max_ms"), latencies.quantile_ms(1.0))
     }
 
+    /// CPU time and connections are sums over all servers. Commits and written bytes are those of one server.
+    #[must_use]
+    pub fn per_agent(self, usage: &Usage, agents: usize) -> Self {
+        let totals = [
+            ("server_cpu_ms", Some(usage.cpu_seconds() * 1e3)),
+            (
+                "connections",
+                usage.increase("api_connections_accepted_total"),
+            ),
+            ("commits", usage.commits()),
+            ("written_bytes", usage.written_bytes()),
+        ];
+        totals.into_iter().fold(self, |row, (name, total)| {
+            let share = total.map(|total| total / agents as f64);
+            row.with(&format!("{name}_per_agent"), share)
+        })
+    }
+
     /// Server figures are sums over all servers, and percentages are of one core.
     #[must_use]
     pub fn usage(self, usage: &Usage) -> Self {

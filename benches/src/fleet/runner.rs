@@ -75,6 +75,7 @@ async fn on_shared_fleet(binary: &Path, settings: &Settings, report: &mut Report
         if more > 0 {
             let row = Row::new(Scenario::Enrol).count("agents", size);
             let row = row.latencies("enrol", &latencies).usage(&usage);
+            let row = row.per_agent(&usage, more);
             let generator = process::resident_mib(std::process::id());
             report.add(row.with("generator_rss_mib", generator));
             ensure!(latencies.successes() > 0, "no agent has enrolled");

@@ -19,6 +19,7 @@ struct ServerSample {
     cpu: Duration,
     resident_mib: f64,
     descriptors: usize,
+    written_bytes: Option<f64>,
     metrics: Metrics,
 }
 
@@ -40,6 +41,7 @@ impl Sample {
                 cpu: process::cpu_time(pid),
                 resident_mib: process::resident_mib(pid),
                 descriptors: process::open_descriptors(pid),
+                written_bytes: process::written_bytes(pid),
             });
         }
         Self {
@@ -111,6 +113,21 @@ impl Usage {
             Some(server.metrics.get(suffix)? - before.unwrap_or(0.0))
         };
         self.end.servers.iter().map(increase).sum()
+    }
+
+    /// Bytes written to storage, as the mean over the servers.
+    pub fn written_bytes(&self) -> Option<f64> {
+        let written = |server: &ServerSample| {
+            let before = self.earlier(server).and_then(|one| one.written_bytes);
+            Some(server.written_bytes? - before.unwrap_or(0.0))
+        };
+        let total: Option<f64> = self.end.servers.iter().map(written).sum();
+        Some(total? / self.end.servers.len() as f64)
+    }
+
+    /// Raft entries that were applied, as the mean over the servers.
+    pub fn commits(&self) -> Option<f64> {
+        Some(self.increase("raft_applied_index")? / self.end.servers.len() as f64)
     }
 
     pub fn term_changes(&self) -> Option<f64> {
