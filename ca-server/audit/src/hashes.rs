@@ -7,6 +7,7 @@
 mod tile_tables;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -203,7 +204,7 @@ impl HashStore {
         }
         let database = Arc::clone(&self.0.database);
         let prove = move || {
-            let tiles = TileHashReader(Tiles(database.read()?));
+            let tiles = TileHashReader(Tiles::new(database.read()?));
             let made = inclusion_proof(&tiles, index, size).and_then(|hashes| {
                 Ok(InclusionProof {
                     hashes,
@@ -230,7 +231,7 @@ impl HashStore {
         let database = Arc::clone(&self.0.database);
         let prove = move || {
             Ok(consistency_proof(
-                &TileHashReader(Tiles(database.read()?)),
+                &TileHashReader(Tiles::new(database.read()?)),
                 old_size,
                 size,
             ))
@@ -364,11 +365,27 @@ impl TreeEdge {
 }
 
 /// The tiles on disk.
-struct Tiles(RecordReader);
+struct Tiles {
+    reader: RecordReader,
+    /// A proof needs dozens of nodes, but from at most two tiles of each level.
+    read: Mutex<BTreeMap<u64, Option<Vec<Hash>>>>,
+}
+
+impl Tiles {
+    fn new(reader: RecordReader) -> Self {
+        let read = Mutex::default();
+        Self { reader, read }
+    }
+}
 
 impl TileReader for Tiles {
     fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
-        Ok(read_tile(&self.0, level, number)?)
+        let mut read = self.read.lock();
+        let tile = match read.entry(key(level, number)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(place) => place.insert(read_tile(&self.reader, level, number)?),
+        };
+        Ok(tile.clone())
     }
 }
 
