@@ -1,8 +1,8 @@
 //! The agent's TLS 1.3 configurations for connecting to servers.
 //!
 //! The regular configuration verifies the server and presents the agent's SVID, if any, using the current identity,
-//! trust bundle and time for each handshake. The unverified configuration skips verification, and is only used to fetch
-//! signed statements.
+//! trust bundle and time for each handshake. The unverified configuration skips verification, and is used to fetch
+//! signed statements. `pinning::statement_connection` verifies such a connection afterwards.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! The bootstrap connection of a node that has no trust anchor yet.
 //!
 //! A joining agent or server knows only the hash of the trust-domain key. It connects without verifying the server,
-//! fetches a statement signed by the pinned key, and takes its anchors from that statement. All other traffic uses a
-//! second, verified connection. Never send secrets over the first connection, or trust unsigned data from it.
+//! fetches a statement signed by the pinned key, and takes its anchors from that statement. Never send secrets over this
+//! connection, or trust unsigned data from it, before its certificate has been verified with those anchors.
 
 use std::sync::Arc;
 
