@@ -3,7 +3,7 @@
 //! - A caller that connects through the admin socket is treated as the local administrator.
 //! - Over TCP, the client certificate must chain to one of the cluster's own unrevoked authorities. Permissions are
 //!   always based on the current state, not on the state at the time of the handshake.
-//! - A chain is verified once per connection, and again whenever the authorities change. A rejected chain is reverified
+//! - A chain is verified once per connection, and again whenever an authority is removed. A rejected chain is reverified
 //!   at most once per second. Verification never runs while the state lock is held.
 
 use std::sync::Arc;
@@ -41,6 +41,18 @@ struct CachedIdentity {
     svid: Option<Arc<VerifiedX509Svid>>,
     /// The most recent rejection and its time. A rejection may be transient if it was caused by an incorrect clock.
     refused: Option<(Caller, Timestamp)>,
+}
+
+impl CachedIdentity {
+    /// Returns the SVID if verifying it against `trust` would succeed again.
+    fn valid_svid(
+        &self,
+        trust: &ClusterAuthorities,
+        now: Timestamp,
+    ) -> Option<Arc<VerifiedX509Svid>> {
+        let (earlier, svid) = self.trust.as_ref().zip(self.svid.as_ref())?;
+        (trust.includes(earlier) && svid.chain_validity.contains(now)).then(|| Arc::clone(svid))
+    }
 }
 
 /// How long a rejection is cached.
@@ -159,9 +171,18 @@ impl UnresolvedCaller {
                 source,
             ));
         };
-        match trust.verify(&info.peer_certificates, now, Usage::Client) {
+        let known = info.cache.get::<CachedIdentity>();
+        let verified = match known
+            .as_ref()
+            .and_then(|known| known.valid_svid(trust, now))
+        {
+            Some(svid) => Ok(svid),
+            None => trust
+                .verify(&info.peer_certificates, now, Usage::Client)
+                .map(Arc::new),
+        };
+        match verified {
             Ok(svid) => {
-                let svid = Arc::new(svid);
                 info.cache.set(Arc::new(CachedIdentity {
                     trust: Some(Arc::clone(trust)),
                     svid: Some(Arc::clone(&svid)),
@@ -177,7 +198,6 @@ impl UnresolvedCaller {
                     }
                     _ => Caller::with_expired_svid(why, source),
                 };
-                let known = info.cache.get::<CachedIdentity>();
                 let by_same = |known: &Arc<CachedIdentity>| {
                     let before = known.trust.as_ref();
                     before.is_some_and(|before| Arc::ptr_eq(before, trust))
@@ -204,5 +224,41 @@ fn rights_of(svid: &VerifiedX509Svid, state: &State, now: Timestamp) -> CallerRi
             .then(|| svid_status::check_agent_svid(svid, state, now)),
         roles: svid_status::operator_roles(id, operator_key_hash(svid).as_ref(), state, now),
         approvals_enabled: state.approval_rule().is_some(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use mintmark_identity::bundle::Bundle;
+    use mintmark_state::testing::TestCluster;
+
+    use super::*;
+
+    #[test]
+    fn a_verified_chain_is_reused_until_it_expires_or_trust_is_removed() {
+        let bundle = TestCluster::with_authorities()
+            .state
+            .trust_bundle()
+            .unwrap();
+        let trust = |listed: &[&str]| {
+            ClusterAuthorities::new(Arc::clone(&bundle), listed.iter().map(|one| one.as_bytes()))
+        };
+        let known = CachedIdentity {
+            trust: Some(Arc::new(trust(&["old"]))),
+            svid: Some(Arc::new(crate::tests::svid("spiffe://example.org/a"))),
+            refused: None,
+        };
+        let no_anchors = Arc::new(Bundle::empty(bundle.trust_domain.clone()));
+        for (trust, second, is_reused) in [
+            (trust(&["old", "new"]), 30, true),
+            (trust(&["old"]), 61, false),
+            (trust(&["new"]), 30, false),
+            (trust(&["old"]).with_bundle(no_anchors), 30, false),
+        ] {
+            let reused = known.valid_svid(&trust, Timestamp::from_unix_secs(second));
+            assert_eq!(reused.is_some(), is_reused, "{trust:?}");
+        }
     }
 }

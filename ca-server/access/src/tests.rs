@@ -27,7 +27,7 @@ fn serial() -> Serial {
     Serial::from_bytes([1; 16]).unwrap()
 }
 
-fn svid(id: &str) -> VerifiedX509Svid {
+pub(crate) fn svid(id: &str) -> VerifiedX509Svid {
     let validity = Validity {
         not_before: Timestamp::from_unix_secs(0),
         not_after: Timestamp::from_unix_secs(60),

@@ -91,6 +91,18 @@ impl ClusterAuthorities {
         self.authorities == other.authorities
     }
 
+    /// Returns true if [`Self::verify`] accepts every chain that `earlier` accepts. A taint makes no difference.
+    #[must_use]
+    pub fn includes(&self, earlier: &Self) -> bool {
+        let listed = self.authorities.as_ref().zip(earlier.authorities.as_ref());
+        listed.is_some_and(|(own, earlier)| own.is_superset(earlier))
+            && self.bundle.trust_domain == earlier.bundle.trust_domain
+            && earlier.bundle.x509.iter().all(|anchor| {
+                let mut own = self.bundle.x509.iter();
+                own.any(|one| one.certificate == anchor.certificate)
+            })
+    }
+
     /// Returns true if the two have at least one trusted authority in common. If both list their authorities, merely
     /// sharing an upstream CA's root does not count.
     #[must_use]
@@ -201,6 +213,9 @@ mod tests {
         let foreign = ClusterAuthorities::new(Arc::clone(&bundle), [&b"four"[..]]);
         assert!(listing.shares_authority_with(&overlapping));
         assert!(!listing.shares_authority_with(&foreign));
+        let fewer = ClusterAuthorities::new(Arc::clone(&bundle), [&b"two"[..]]);
+        assert!(listing.includes(&fewer) && !fewer.includes(&listing));
+        assert!(!listing.includes(&overlapping) && !listing.includes(&silent));
     }
 
     #[test]
