@@ -62,6 +62,8 @@ const RECONNECT_DELAY_FIRST: Duration = Duration::from_millis(100);
 /// Jitter window for the first reconnection attempt after a server fails. It is short because agents receive no denials
 /// while disconnected. A server that cannot keep up uses retry hints to stagger them further.
 const RECONNECT_SPREAD: Duration = Duration::from_secs(1);
+/// How long to wait for the new SVID after a server has superseded the current one, which it would only refuse again.
+const NEW_SVID_WAIT: Duration = Duration::from_secs(1);
 /// Number of attempts on an overloaded server before failing over, which costs a handshake.
 const OVERLOADED_ATTEMPTS_MAX: u32 = 3;
 /// Minimum delay after a failed resync, since a full update is expensive and classifying entries is not urgent.
@@ -522,6 +524,7 @@ impl UpdateStream {
                         }
                         // The same happens on re-attestation, just before the new SVID arrives.
                         Err(status) if mintmark_error_code(&status).as_deref() == Some(SVID_SUPERSEDED_CODE) => {
+                            let _ = tokio::time::timeout(NEW_SVID_WAIT, self.svid_version.changed()).await;
                             Some(SessionEnd::NewIdentity)
                         }
                         Err(status) => Some(SessionEnd::Failed(status)),

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use mintmark_access::connection::ConnectionIdentity;
-use mintmark_access::{AccessDenied, Action, Permit, ScopedState};
+use mintmark_access::{AccessDenied, Action, AgentDenial, Permit, ScopedState};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_runtime::grpc::ConnectionInfo;
@@ -90,7 +90,7 @@ impl StreamCaller {
                     let last = self.connection_identity.replace(shown);
                     self.before = self.before.take().or(last);
                 }
-                Err(NoAnswer::Denied(denied)) if denied.discards_agent_identity() && !confirmed => {
+                Err(NoAnswer::Denied(denied)) if self.needs_confirmation(&denied) && !confirmed => {
                     let read = guard.consensus.read_index().await;
                     read.map_err(|_| ApiError::StaleState)?;
                     confirmed = true;
@@ -112,6 +112,18 @@ impl StreamCaller {
     #[must_use]
     pub fn svid_expiry(&self) -> Option<Timestamp> {
         self.connection_identity.as_ref()?.svid_expiry()
+    }
+
+    /// Every re-attestation supersedes the SVID of the agent's push stream. The agent only opens another stream, and a
+    /// refusal of that one is confirmed.
+    fn needs_confirmation(&self, denied: &AccessDenied) -> bool {
+        match denied {
+            AccessDenied::Agent {
+                source: AgentDenial::NotActive,
+                ..
+            } => self.action != Action::Sync,
+            _ => denied.discards_agent_identity(),
+        }
     }
 
     fn decide(&mut self, state: &State, now: Timestamp) -> Result<Permit, NoAnswer> {
