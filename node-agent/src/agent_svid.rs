@@ -48,6 +48,9 @@ pub mod superseded;
 /// Backoff limits for failed renewals.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+/// How long the renewal of a tainted SVID waits for those of the workloads.
+const WORKLOAD_WAIT_MIN: Duration = Duration::from_secs(2);
+const WORKLOAD_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Delay before retrying to save an SVID.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -133,7 +136,7 @@ enum IdentityStep {
 enum OwnSvidStatus {
     /// Peers accept it.
     Good,
-    /// The SVID's authority is tainted, so the SVID must be renewed at the given time.
+    /// The SVID's authority is tainted, so the SVID must be renewed early, at the given time.
     Tainted(Timestamp),
     /// Peers reject the SVID, because it has expired or its authority was removed from the bundle.
     Refused,
@@ -185,6 +188,17 @@ async fn lapsed(step: IdentityStep, identity: Option<&StoredIdentity>, now: Time
     tokio::time::sleep(left.max(RETRY_FIRST)).await;
 }
 
+/// Returns a test for changes since `seen` that affect the agent's own SVID: a denial, a taint, or its turn to renew.
+fn affects_own_svid(seen: &AgentState) -> impl Fn(&AgentState) -> bool + use<> {
+    let tainted = Arc::clone(&seen.tainted_authorities);
+    let spreads = Arc::clone(&seen.taint_spreads);
+    move |state| {
+        state.denial.is_some()
+            || !Arc::ptr_eq(&state.tainted_authorities, &tainted)
+            || !Arc::ptr_eq(&state.taint_spreads, &spreads)
+    }
+}
+
 impl AgentSvidManager {
     /// Runs until `stop` is cancelled.
     ///
@@ -198,7 +212,7 @@ impl AgentSvidManager {
         let mut attempts = AttemptHistory::new();
         let mut states = self.cache.watch();
         let mut trust = self.trust.watch_bundle_changes();
-        let mut kept = true;
+        let (mut kept, mut deferred_version) = (true, None);
         loop {
             let now = self.host.clock.now();
             // Retry a failed save: the agent needs the SVID after a restart.
@@ -208,11 +222,10 @@ impl AgentSvidManager {
             // Mark the bundle as seen before reading it, so that a change during the step below interrupts the next
             // wait immediately.
             trust.mark_unchanged();
-            let (denied, tainted, standing) = {
+            let (denied, news, standing) = {
                 let state = Arc::clone(&states.borrow_and_update());
                 let standing = self.standing(identity.as_ref(), &state, now);
-                let tainted = Arc::clone(&state.tainted_authorities);
-                (state.denial, tainted, standing)
+                (state.denial, affects_own_svid(&state), standing)
             };
             // Withdraw an SVID that the servers reject, so that its consumers wait for a new SVID.
             self.show(
@@ -223,6 +236,12 @@ impl AgentSvidManager {
             // A ban or eviction stops the agent, unless it can attest again.
             if let Some(denial) = denied {
                 self.reset_after_denial(denial, identity.take().as_ref())?;
+                continue;
+            }
+            if self
+                .wait_for_workloads(standing, &mut deferred_version, &stop)
+                .await
+            {
                 continue;
             }
             let step = self.sooner_if_superseded(next_step(identity.as_ref(), standing, now), now);
@@ -262,10 +281,6 @@ impl AgentSvidManager {
             } else {
                 wait.min(SAVE_RETRY_DELAY)
             };
-            // The cache changes constantly, but only a denial or a taint affects the agent's own SVID.
-            let news = |state: &AgentState| {
-                state.denial.is_some() || !Arc::ptr_eq(&state.tainted_authorities, &tainted)
-            };
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 changed = trust.changed() => {
@@ -280,6 +295,35 @@ impl AgentSvidManager {
                 () = stop.cancelled() => return Ok(()),
             }
         }
+    }
+
+    /// Lets the workloads' tainted SVIDs be renewed first, because a re-attestation invalidates the connection that
+    /// their requests use. Waits at most once for each version of the agent's SVID, and returns true if it did.
+    async fn wait_for_workloads(
+        &self,
+        status: OwnSvidStatus,
+        deferred_version: &mut Option<u64>,
+        stop: &CancellationToken,
+    ) -> bool {
+        let version = self.last_svid_version;
+        let is_due = matches!(status, OwnSvidStatus::Tainted(at) if at <= self.host.clock.now());
+        if !is_due || deferred_version.replace(version) == Some(version) {
+            return false;
+        }
+        let mut states = self.cache.watch();
+        let renewed = async {
+            states
+                .wait_for(|state| state.is_free_of_tainted_svids())
+                .await
+                .is_ok()
+        };
+        let wait = self
+            .cache
+            .current()
+            .time_to_renew_all()
+            .clamp(WORKLOAD_WAIT_MIN, WORKLOAD_WAIT_MAX);
+        let _ = tokio::time::timeout(wait, stop.run_until_cancelled(renewed)).await;
+        true
     }
 
     /// Schedules an earlier renewal if the servers reject this SVID as superseded.
@@ -316,7 +360,8 @@ impl AgentSvidManager {
         match verify::own_svid_authority_id(&own.chain, &self.trust.current_authorities(), now) {
             None => OwnSvidStatus::Refused,
             Some(authority) => state
-                .taint_replacement_time(&authority, own.jitter_seed)
+                .taint_replacement_time(&authority)
+                .filter(|_| now < own.renew_at)
                 .map_or(OwnSvidStatus::Good, OwnSvidStatus::Tainted),
         }
     }

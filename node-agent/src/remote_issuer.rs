@@ -155,7 +155,7 @@ impl RemoteIssuer {
             let Some(svid) = state.svids.get(&item.entry_id) else {
                 return Urgency::Normal;
             };
-            let tainted = state.taint_replacement_time(&svid.authority_id, 0);
+            let tainted = state.taint_replacement_time(&svid.authority_id);
             renewal_urgency(svid.validity, tainted.is_some(), now)
         };
         items.iter().map(of_item).max().unwrap_or_default()

@@ -597,6 +597,7 @@ impl UpdateStream {
             position: Some(to_wire(now.position)),
             bundle_sequence: now.bundle_sequence,
             holds_nothing_tainted: now.is_free_of_tainted_svids && !self.is_own_tainted(),
+            svid_count: u32::try_from(self.cache.current().svids.len()).unwrap_or(u32::MAX),
         };
         let message = pb::AgentMessage {
             body: Some(pb::agent_message::Body::Acknowledge(acknowledge)),

@@ -12,6 +12,7 @@ pub mod acknowledgements;
 mod hub;
 pub mod large_updates;
 mod metrics;
+mod renewal_turns;
 pub mod shared_update;
 pub mod update;
 mod wake_queue;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use mintmark_consensus::{AgentPresenceSource, Consensus};
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::agent::v1::agent_message::Acknowledge;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_queries::affected_agents::Urgency;
 use mintmark_runtime::host::Host;
@@ -35,6 +37,7 @@ use parking_lot::{Mutex, MutexGuard};
 use self::hub::Hub;
 use self::large_updates::LargeUpdates;
 pub use self::metrics::FanoutMetrics;
+use self::renewal_turns::RenewalTurns;
 use self::shared_update::{SharedUpdate, SharedUpdateCache};
 use self::wake_queue::{StreamId, WakeQueue};
 
@@ -71,6 +74,7 @@ struct Shared {
 struct OpenStreams {
     by_agent: BTreeMap<SpiffeId, ConnectedAgent>,
     wakes: WakeQueue,
+    turns: RenewalTurns,
     /// When each disconnected agent last had an open stream.
     left: BTreeMap<SpiffeId, Timestamp>,
 }
@@ -106,6 +110,24 @@ impl StreamSubscription {
         self.loop_waker.wait().await;
     }
 
+    /// Queues the agent for a turn to renew its tainted SVIDs, or ends its turn if it has none left.
+    pub fn record_renewals(&self, acknowledge: &Acknowledge) {
+        let turns = &mut self.push_streams.lock().turns;
+        match acknowledge.holds_nothing_tainted {
+            true => turns.finish(self.id, &self.agent),
+            false => turns.request(self.id, &self.agent, acknowledge.svid_count),
+        }
+        if turns.has_waiting() {
+            self.push_streams.0.hub_waker.wake();
+        }
+    }
+
+    /// Returns true if the agent should renew its tainted SVIDs now.
+    #[must_use]
+    pub fn has_turn(&self) -> bool {
+        self.push_streams.lock().turns.is_running(&self.agent)
+    }
+
     /// Schedules a wake-up at `deadline`, replacing the previous one.
     pub fn wake_at(&self, deadline: Timestamp) {
         let is_earliest = self
@@ -124,6 +146,7 @@ impl Drop for StreamSubscription {
         let now = self.push_streams.0.clock.now();
         let mut streams = self.push_streams.lock();
         streams.wakes.remove(self.id);
+        streams.turns.cancel_request(self.id);
         if let Some(of_agent) = streams.by_agent.get_mut(&self.agent) {
             of_agent.streams.retain(|id| *id != self.id);
             if of_agent.streams.is_empty() {

@@ -6,6 +6,7 @@ use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_queries::affected_agents::Urgency;
 use mintmark_queries::privileged_ids::{PrivilegedIds, may_outdate_privileged_ids, privileged_ids};
+use mintmark_queries::renewal_pace::announced_spread;
 use mintmark_state::{State, StatePosition};
 use parking_lot::Mutex;
 
@@ -16,7 +17,7 @@ pub struct SharedUpdate {
     trust: Option<Arc<ClusterAuthorities>>,
     pub(super) bundle: Option<Arc<wire::Bundle>>,
     pub(super) tainted: Vec<String>,
-    pub(super) taint_spreads: Vec<wire::TaintSpread>,
+    taint_spreads: Vec<wire::TaintSpread>,
     pub(super) defaults: Option<wire::Defaults>,
     /// Each agent receives only the IDs that apply to it. The value is replaced only when its content changes, so it is
     /// compared by pointer.
@@ -31,11 +32,14 @@ impl SharedUpdate {
             None => bundle(state).map(Arc::new),
         };
         let tainted: Vec<_> = state.all_authorities().filter(|one| one.tainted).collect();
-        // Without a spread, agents use their own default.
-        let spreads = tainted.iter().filter(|one| one.taint_spread_seconds > 0);
-        let spreads = spreads.map(|one| wire::TaintSpread {
-            authority_id: one.id.clone(),
-            seconds: one.taint_spread_seconds,
+        let spreads = tainted.iter().map(|one| {
+            // The spread of a manual taint follows the number of SVIDs, and each change would wake every stream.
+            let mut known = previous.iter().flat_map(|previous| &previous.taint_spreads);
+            let known = known.find(|known| known.authority_id == one.id).cloned();
+            known.unwrap_or_else(|| wire::TaintSpread {
+                authority_id: one.id.clone(),
+                seconds: announced_spread(state, one).as_secs(),
+            })
         });
         Self {
             trust,
@@ -54,6 +58,14 @@ impl SharedUpdate {
             return Some(Urgency::BroadcastDenial);
         }
         (self.defaults != previous.defaults).then_some(Urgency::Broadcast)
+    }
+
+    pub(super) fn taint_spreads(&self, has_turn: bool) -> Vec<wire::TaintSpread> {
+        let spreads = self.taint_spreads.iter().map(|spread| wire::TaintSpread {
+            authority_id: spread.authority_id.clone(),
+            seconds: if has_turn { 0 } else { spread.seconds },
+        });
+        spreads.collect()
     }
 
     pub(super) fn has_taints_of(&self, other: &Self) -> bool {

@@ -31,9 +31,10 @@ pub struct AgentSyncState {
     node: Option<wire::Node>,
     privileged_ids: Option<wire::PrivilegedIds>,
     namesake_expiry: Option<Timestamp>,
-    /// The state position of the last update that was sent.
+    /// The state position of the last update that was sent, or `None` if the next one must be sent in any case.
     position: Option<StatePosition>,
     entries_visited: usize,
+    has_turn: bool,
 }
 
 /// The next message to an agent. Its entries are converted after the state lock is released, so that commands are not
@@ -187,6 +188,14 @@ impl AgentSyncState {
         })
     }
 
+    /// Sets whether updates tell the agent to renew its tainted SVIDs now. Returns true if that requires an update.
+    pub fn set_turn(&mut self, has_turn: bool) -> bool {
+        let has_started = has_turn && !self.has_turn;
+        self.has_turn = has_turn;
+        self.position.take_if(|_| has_started);
+        has_started
+    }
+
     /// Returns the earliest SVID expiry among the reported agents that share this agent's node name. The conflict with
     /// that agent ends then, unless it renews its SVID.
     #[must_use]
@@ -209,7 +218,10 @@ impl AgentSyncState {
         let delta = entry_delta(state, agent, self.cursor, now);
         if delta.complete {
             // The agent will discard everything that this update omits.
-            *self = Self::default();
+            *self = Self {
+                has_turn: self.has_turn,
+                ..Self::default()
+            };
         }
         self.cursor = Some(EntryCursor::at(state.position(), now));
         self.entries_visited = self.entries_visited.saturating_add(delta.visited);
@@ -222,7 +234,7 @@ impl AgentSyncState {
             position: Some(position_to_wire(state.position())),
             history_fingerprint: state.history_fingerprint(state.position()).unwrap_or(0),
             tainted_authorities: shared.tainted.clone(),
-            taint_spreads: shared.taint_spreads.clone(),
+            taint_spreads: shared.taint_spreads(self.has_turn),
             defaults: shared.defaults.as_ref().filter(|_| !has_defaults).cloned(),
             node: self.changed_node(state, agent, now),
             privileged_ids: self.changed_privileged_ids(state, &shared, agent, now),

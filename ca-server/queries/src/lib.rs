@@ -9,6 +9,7 @@ pub mod compromise;
 pub mod entry_delta;
 pub mod explain;
 pub mod privileged_ids;
+pub mod renewal_pace;
 pub mod replacement_progress;
 pub mod rotation;
 pub mod rotation_deadlines;

@@ -11,7 +11,8 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 use mintmark_state::{State, is_pending_or_in_bundle, missing_acknowledgements};
 
 use crate::compromise::must_revoke;
-use crate::rotation::{REVOCATION_GRACE, proof_deadline, renewal_spread, revocable_from};
+use crate::renewal_pace::{bundle_delivery_time, expected_renewal_time, expected_revocation};
+use crate::rotation::{REVOCATION_GRACE, proof_deadline, revocable_from};
 use crate::rotation_deadlines::{
     COMPROMISE_REVOCATION_WAIT, STALL_TIME, activation_deadline, awaited_renewals,
     extended_deadline, revocation_deadline,
@@ -237,12 +238,13 @@ fn activation(
         .unwrap_or(limit)
         .max(limit)
         .max(step.due);
-    let is_late = !missing.is_empty() && now.since(published) > ACKNOWLEDGEMENT_TIME_MAX;
+    let delivered = published.saturating_add(bundle_delivery_time(state));
+    let is_late = !missing.is_empty() && now.since(delivered) > ACKNOWLEDGEMENT_TIME_MAX;
     let waits_in_vain = is_late || has_offline_parties;
     let end = if waits_in_vain {
         step.deadline
     } else {
-        step.due
+        step.due.max(delivered)
     };
     step.expected = end.max(now.saturating_add(ACKNOWLEDGEMENT_TIME));
     step.waiting_for.extend(missing);
@@ -261,7 +263,7 @@ fn revocation(state: &State, scene: &AuthoritiesOfKind<'_>, now: Timestamp) -> P
 }
 
 fn revocation_of_tainted(state: &State, old: &Authority, now: Timestamp) -> PendingStep {
-    let renewed_by = revocable_from(old);
+    let renewed_by = revocable_from(state, old);
     let limit = revocation_deadline(state, old, renewed_by);
     let mut latest = Timestamp::from_unix_millis(old.last_svid_not_after_ms.max(old.tainted_at_ms));
     if must_revoke(state, old) {
@@ -280,6 +282,8 @@ fn revocation_of_tainted(state: &State, old: &Authority, now: Timestamp) -> Pend
         let agents = awaited_renewals(state, old, limit, now);
         step.waiting_for
             .extend(agents.map(|node| node.agent_id.clone()));
+        let renewed = expected_revocation(state, old, step.waiting_for.len(), now);
+        step.expected = renewed.max(unrenewable).min(latest);
     }
     if now.since(step.due) > ACKNOWLEDGEMENT_TIME_MAX {
         step.expected = step.deadline;
@@ -301,7 +305,7 @@ fn unrenewable_until(state: &State, old: &Authority, now: Timestamp) -> Timestam
 
 /// Estimates how long an authority would stay in the bundle if it were superseded and tainted now.
 fn withdrawal_time(state: &State, old: &Authority, now: Timestamp) -> Duration {
-    let renewals = renewal_spread(state, old).saturating_add(REVOCATION_GRACE);
+    let renewals = expected_renewal_time(state, old, now).saturating_add(REVOCATION_GRACE);
     let time = renewals
         .max(unrenewable_until(state, old, now).since(now))
         .min(Timestamp::from_unix_millis(old.last_svid_not_after_ms).since(now));

@@ -23,6 +23,7 @@ use mintmark_state::{
 };
 
 use crate::compromise::{must_revoke, overdue_servers};
+use crate::renewal_pace::announced_spread;
 use crate::rotation_deadlines::{
     COMPROMISE_SPREAD_MAX, activation_deadline, awaited_renewals, revocation_deadline,
 };
@@ -36,11 +37,10 @@ pub const KEY_POSSESSION_PROOF_WAIT: Duration = Duration::from_secs(10);
 /// Minimum period over which agents spread the replacement of a tainted authority's SVIDs.
 pub const SVID_REPLACEMENT_PERIOD_MIN: Duration = Duration::from_secs(10);
 
-/// The rate at which SVIDs are replaced in addition to the normal load. This is a third of the signing capacity of one
-/// small server.
-const REPLACED_PER_SECOND: u64 = 400;
+/// The rate at which SVIDs are replaced without turns. One small server sustains it, including the agents' handshakes.
+const REPLACED_PER_SECOND: u64 = 150;
 
-/// Delay between the last scheduled replacement and the revocation, so that workloads can load their new SVIDs.
+/// Delay between the last replacement and the revocation, so that workloads can load their new SVIDs.
 pub(crate) const REVOCATION_GRACE: Duration = Duration::from_secs(5);
 
 /// How long to wait for acknowledgements before activating a successor that is already overdue, for example after an
@@ -98,6 +98,28 @@ pub enum RotationStep {
 }
 
 impl RotationStep {
+    /// Compares two steps, except for a taint's spread, which changes with the number of SVIDs.
+    #[must_use]
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Taint { id, .. }, Self::Taint { id: other, .. }) => id == other,
+            _ => self == other,
+        }
+    }
+
+    /// Returns how long the step must have been due before it is performed. The state does not record when the last
+    /// agent renewed, so this is the grace period of a revocation that is ahead of schedule.
+    #[must_use]
+    pub fn delay(&self, state: &State, now: Timestamp) -> Duration {
+        let is_early = |old: &Authority| {
+            now < revocable_from(state, old) && now.unix_millis() <= old.last_svid_not_after_ms
+        };
+        match self {
+            Self::Revoke { id } if state.authority(id).is_some_and(is_early) => REVOCATION_GRACE,
+            _ => Duration::ZERO,
+        }
+    }
+
     /// Returns true if the step gives up on agents or servers, although issuance would continue without it.
     #[must_use]
     pub fn skips_parties(&self, state: &State, now: Timestamp) -> bool {
@@ -282,10 +304,10 @@ fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rota
         if !authority.tainted {
             return Some(taint(state, authority));
         }
-        let renewed_by = revocable_from(authority);
-        let deadline = revocation_deadline(state, authority, renewed_by);
+        let deadline = revocation_deadline(state, authority, revocable_from(state, authority));
+        let tainted_for = now.since(Timestamp::from_unix_millis(authority.tainted_at_ms));
         let is_replaced = kind == AuthorityKind::X509
-            && renewed_by <= now
+            && tainted_for >= SVID_REPLACEMENT_PERIOD_MIN.saturating_add(REVOCATION_GRACE)
             && authority.last_pod_svid_not_after_ms < now.unix_millis()
             && awaited_renewals(state, authority, deadline, now)
                 .next()
@@ -324,11 +346,10 @@ pub fn tainted_svid_replacement_period(state: &State) -> Duration {
     wanted.max(SVID_REPLACEMENT_PERIOD_MIN)
 }
 
-/// Returns the earliest time at which a tainted authority may be revoked, provided that none of its SVIDs is in use.
+/// Returns when a tainted authority can be revoked if its SVIDs are renewed at the slowest pace.
 #[must_use]
-pub fn revocable_from(authority: &Authority) -> Timestamp {
-    let spread =
-        Duration::from_secs(authority.taint_spread_seconds).max(SVID_REPLACEMENT_PERIOD_MIN);
+pub fn revocable_from(state: &State, authority: &Authority) -> Timestamp {
+    let spread = announced_spread(state, authority).max(SVID_REPLACEMENT_PERIOD_MIN);
     Timestamp::from_unix_millis(authority.tainted_at_ms)
         .saturating_add(spread)
         .saturating_add(REVOCATION_GRACE)

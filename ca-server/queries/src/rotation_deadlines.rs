@@ -138,7 +138,7 @@ pub fn extended_deadline(state: &State, now: Timestamp) -> Option<Timestamp> {
                 && node.acknowledged_bundle_sequence >= active.published_sequence
                 && node.replaced_sequence < old.tainted_sequence
         });
-        let due = revocable_from(old);
+        let due = revocable_from(state, old);
         let is_extended = old.tainted
             && state.should_withdraw_authority(old)
             && now.since(due) >= STALL_TIME

@@ -72,6 +72,7 @@ impl Stream {
             position: update.position,
             bundle_sequence: update.bundles.first().map_or(0, |bundle| bundle.sequence),
             holds_nothing_tainted: false,
+            svid_count: 0,
         };
         let body = wire::agent_message::Body::Acknowledge(acknowledge);
         self.send.send(message(body)).await.unwrap();

@@ -67,6 +67,7 @@ async fn says(server: &RunningServer, of: &Agent, holds_nothing_tainted: bool) {
         }),
         bundle_sequence,
         holds_nothing_tainted,
+        svid_count: 0,
     };
     let body = |body| agent::AgentMessage { body: Some(body) };
     let messages = [

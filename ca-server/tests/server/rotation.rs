@@ -112,6 +112,7 @@ async fn acknowledge(server: &RunningServer, agent: &Agent) {
         position: None,
         bundle_sequence: sequence,
         holds_nothing_tainted: false,
+        svid_count: 0,
     };
     let messages = [
         body(wire::agent_message::Body::Begin(begin)),

@@ -328,8 +328,8 @@ fn after_taint(authority: &state::Authority) -> String {
              revoke {id}`"
         ),
         Life::Old => format!(
-            "connected agents renew the affected SVIDs within about ten seconds. Then run\n`mintmark authority \
-             revoke {id}`"
+            "connected agents renew the affected SVIDs within ten seconds, or two minutes in a large fleet.\nThen run \
+             `mintmark authority revoke {id}`"
         ),
         _ => "it was never active, so the cluster retires it, and there is nothing to revoke: see\n`mintmark \
              authority list`"

@@ -42,7 +42,7 @@ pub struct StoredIdentity {
     pub chain: Vec<Vec<u8>>,
     /// The renewal time, chosen randomly once.
     pub renew_at: Timestamp,
-    /// Spreads forced renewals across a fleet.
+    /// The random seed used to compute `renew_at`. Release 0.4 needs it after a rollback.
     pub jitter_seed: u64,
     /// Fingerprint of the attestation evidence.
     pub evidence_fingerprint: String,

@@ -52,7 +52,9 @@ impl AgentContext {
         drain: DrainWatch,
     ) -> Result<(Self, PendingAuditLogChecks), StartError> {
         let metrics = Arc::new(Metrics::default());
-        let (cache, own) = (AgentCache::new(opened.state.clone()), OwnSvid::default());
+        let mut state = opened.state.clone();
+        state.taint_jitter_seed = draw_u64(host.entropy.as_ref());
+        let (cache, own) = (AgentCache::new(state), OwnSvid::default());
         let trust: Arc<dyn ClusterAuthoritiesSource> = Arc::new(opened.trust.clone());
         let clock = Arc::clone(&host.clock);
         let tls = server_tls::verified_server_tls(clock, own.clone(), trust, &config.trust_domain)?;

@@ -30,7 +30,7 @@ mod selection;
 /// longer, because a polling workload must poll again before its SVID expires.
 pub const IN_USE_PERIOD_MIN: Duration = Duration::from_secs(3_600);
 /// Window over which SVIDs of a newly tainted authority are renewed, to avoid a thundering herd. It is short because
-/// the authority may be compromised. For a routine replacement, servers may specify a longer one.
+/// the authority may be compromised. Servers specify a longer one for a large fleet, and zero in an agent's turn.
 pub const TAINT_RENEWAL_WINDOW: Duration = Duration::from_secs(10);
 /// Initial backoff after a failed attempt.
 pub const RETRY_WAIT_FIRST: Duration = Duration::from_millis(500);
@@ -378,9 +378,7 @@ fn replaced_at(inputs: &RotationPlanInputs<'_>, svid: &CachedSvid) -> Option<Tim
     if heard(inputs, since) != since {
         return Some(Timestamp::UNIX_EPOCH);
     }
-    inputs
-        .state
-        .taint_replacement_time(&svid.authority_id, svid.jitter_seed)
+    inputs.state.taint_replacement_time(&svid.authority_id)
 }
 
 /// Returns when and why this SVID is to be renewed.

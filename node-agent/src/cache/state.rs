@@ -35,6 +35,8 @@ use super::{
 /// Number of keys to remember after they are removed from the bundle. By the time a key is forgotten, all of its tokens
 /// have expired.
 const REMOVED_KEYS_MAX: usize = 64;
+/// The rate at which busy servers are assumed to renew the SVIDs of one agent.
+const RENEWALS_PER_SECOND_MIN: u64 = 150;
 
 /// A position in the trust domain's history. Positions are ordered by epoch first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -87,7 +89,7 @@ pub struct CachedSvid {
     pub received_at: Timestamp,
     /// The renewal time, chosen randomly on receipt.
     pub renew_at: Timestamp,
-    /// The random seed used to compute `renew_at`. Also used to stagger forced renewals.
+    /// The random seed used to compute `renew_at`. Release 0.4 needs it after a rollback.
     pub jitter_seed: u64,
 }
 
@@ -160,6 +162,8 @@ pub struct ServerUpdate {
     pub tainted_authorities: BTreeSet<String>,
     /// Renewal windows for the SVIDs of some tainted authorities.
     pub taint_spreads: BTreeMap<String, Duration>,
+    /// See [`AgentState::statement_spread`].
+    pub statement_spread: Duration,
     /// Set if the defaults have changed.
     pub defaults: Option<TrustDomainDefaults>,
     /// Set when the names of this node changed.
@@ -209,6 +213,10 @@ pub struct AgentState {
     pub tainted_authorities: Arc<BTreeMap<String, Timestamp>>,
     /// Renewal windows for the SVIDs of some tainted authorities.
     pub taint_spreads: Arc<BTreeMap<String, Duration>>,
+    /// This agent's place in those windows. All its SVIDs share it, so that they are renewed in one batch.
+    pub taint_jitter_seed: u64,
+    /// The period over which the server wants its agents to fetch the statement for a new bundle. Not persisted.
+    pub statement_spread: Duration,
     pub defaults: TrustDomainDefaults,
     /// Not persisted, because servers send it again.
     pub node: NodeAliases,
@@ -260,6 +268,8 @@ impl AgentState {
             bundle_sequence: 0,
             tainted_authorities: Arc::default(),
             taint_spreads: Arc::default(),
+            taint_jitter_seed: u64::MAX / 2,
+            statement_spread: Duration::ZERO,
             defaults: TrustDomainDefaults::default(),
             node: NodeAliases::default(),
             privileged_ids: Arc::default(),
@@ -295,15 +305,18 @@ impl AgentState {
 
     /// Returns when to replace an SVID signed by this authority, or `None` if it is not tainted.
     #[must_use]
-    pub fn taint_replacement_time(
-        &self,
-        authority_id: &str,
-        jitter_seed: u64,
-    ) -> Option<Timestamp> {
+    pub fn taint_replacement_time(&self, authority_id: &str) -> Option<Timestamp> {
         let since = self.tainted_authorities.get(authority_id)?;
         let spread = self.taint_spreads.get(authority_id);
         let spread = spread.copied().unwrap_or(TAINT_RENEWAL_WINDOW);
-        Some(since.saturating_add(random_fraction(spread, jitter_seed)))
+        let spread = spread.saturating_sub(self.time_to_renew_all());
+        Some(since.saturating_add(random_fraction(spread, self.taint_jitter_seed)))
+    }
+
+    /// Returns how long the renewal of all cached SVIDs may take on busy servers, in whole seconds.
+    #[must_use]
+    pub fn time_to_renew_all(&self) -> Duration {
+        Duration::from_secs(self.svids.len() as u64 / RENEWALS_PER_SECOND_MIN)
     }
 
     /// Returns true if no cached workload SVID was signed by a tainted authority.
@@ -431,6 +444,7 @@ impl AgentState {
         }
         self.position = Some(update.position);
         self.history_fingerprint = update.history_fingerprint;
+        self.statement_spread = update.statement_spread;
         self.last_update_at = Some(now);
         self.is_confirmed = true;
         if !Arc::ptr_eq(&before, &self.bundles) {

@@ -23,6 +23,8 @@ use crate::{cache::AgentCache, code, server_client::ServerClient};
 
 /// Jitter window that staggers the fleet's requests after a bundle change.
 const FETCH_JITTER: Duration = Duration::from_secs(2);
+/// The longest window that a server can request instead.
+const FETCH_JITTER_MAX: Duration = Duration::from_secs(60);
 /// Backoff limits for fetching a statement.
 const FETCH_RETRY_FIRST: Duration = Duration::from_secs(1);
 const FETCH_RETRY_MAX: Duration = Duration::from_secs(300);
@@ -160,7 +162,11 @@ impl PinnedTrustDomainKey {
                 return;
             }
             let draw = draw_u64(self.host.entropy.as_ref());
-            tokio::time::sleep(random_fraction(FETCH_JITTER, draw)).await;
+            let spread = cache
+                .current()
+                .statement_spread
+                .clamp(FETCH_JITTER, FETCH_JITTER_MAX);
+            tokio::time::sleep(random_fraction(spread, draw)).await;
             if self.keep_statement(&servers, &cache).await {
                 backoff.reset();
             } else {

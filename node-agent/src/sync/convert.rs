@@ -57,6 +57,7 @@ pub fn parse_update(
         complete: wire.complete,
         tainted_authorities: wire.tainted_authorities.into_iter().collect(),
         taint_spreads: taint_spreads(wire.taint_spreads),
+        statement_spread: Duration::from_millis(wire.statement_spread_ms.into()),
         defaults: wire.defaults.map(defaults),
         node: wire.node.map(|node| NodeAliases {
             names: node.names,

@@ -141,6 +141,9 @@ pub mod agent_message {
         /// True if, at this position, the agent holds no SVID signed by a tainted authority, including its own SVID.
         #[prost(bool, tag = "3")]
         pub holds_nothing_tainted: bool,
+        /// cached workload X.509-SVIDs; 0 from agents of release 0.4
+        #[prost(uint32, tag = "4")]
+        pub svid_count: u32,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Body {
@@ -230,6 +233,9 @@ pub struct Update {
     /// identifies the history up to `position`; 0 from servers of release 0.3
     #[prost(fixed64, tag = "17")]
     pub history_fingerprint: u64,
+    /// the period over which agents fetch the Statement for a new bundle
+    #[prost(uint32, tag = "18")]
+    pub statement_spread_ms: u32,
 }
 /// The complete list of the agent's SPIFFE IDs whose SVIDs confer privileges. These SVIDs are not delivered to brokers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -247,7 +253,8 @@ pub struct Node {
     #[prost(string, repeated, tag = "2")]
     pub namesakes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// The period over which agents spread the renewal of SVIDs signed by a tainted authority.
+/// The period over which agents spread the renewal of SVIDs signed by a tainted authority. It is 0 when it is this
+/// agent's turn to renew them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TaintSpread {
     #[prost(string, tag = "1")]

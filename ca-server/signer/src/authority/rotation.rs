@@ -28,6 +28,7 @@ use mintmark_proto::mintmark::raft::v1::{
     Refusal, RemoveServer, RetireAuthority, RevokeAuthority, TaintAuthority, command,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
+use mintmark_queries::renewal_pace::planning_pause;
 use mintmark_queries::rotation::{
     RotationStep, authorities_needing_key_proof, due_steps, is_private_key_needed,
     newest_x509_authority, pending_x509_authority,
@@ -185,9 +186,9 @@ impl AuthorityRotation {
                 steps
             });
             // Steps that are still due keep their backoff. Steps that another server completed are dropped.
-            due.retain(|(step, _)| steps.contains(step));
+            due.retain(|(step, _)| steps.iter().any(|one| one.is_same_as(step)));
             for step in steps {
-                if !due.iter().any(|(known, _)| *known == step) {
+                if !due.iter().any(|(known, _)| known.is_same_as(&step)) {
                     if job.involves_upstream(&step) {
                         job.upstream_waker.wake();
                     }
@@ -198,6 +199,10 @@ impl AuthorityRotation {
                 job.attempt(step, attempt).await;
             }
             pruned = job.prune(pruned).await;
+            let pause = job.consensus.read(planning_pause);
+            if due.is_empty() && pause > WAKE_PAUSE {
+                tokio::time::sleep(pause.min(CHECK_INTERVAL)).await;
+            }
         }
     }
 }
@@ -285,7 +290,9 @@ impl RotationJob {
         if !attempt.may_try() || (!leads && attempt.since.elapsed() < FOLLOWER_TAKEOVER_DELAY) {
             return;
         }
-        if self.involves_upstream(step) {
+        let now = self.host.clock.now();
+        let delay = self.consensus.read(|state| step.delay(state, now));
+        if attempt.since.elapsed() < delay || self.involves_upstream(step) {
             return;
         }
         // A server that has just returned, or was only just asked to confirm, must not lose its membership.

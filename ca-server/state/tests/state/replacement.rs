@@ -292,7 +292,39 @@ fn a_large_fleet_has_longer_to_replace_its_svids() {
     }
     assert_eq!(
         mintmark_queries::rotation::tainted_svid_replacement_period(&cluster.state),
-        Duration::from_secs(12)
+        Duration::from_secs(33)
+    );
+    // A manual taint records no spread.
+    let (id, spread) = ("x0".to_owned(), Duration::ZERO);
+    take(&mut cluster, &RotationStep::Taint { id, spread }, 0);
+    let old = cluster.state.authority("x0").unwrap();
+    let revocable = mintmark_queries::rotation::revocable_from(&cluster.state, old);
+    assert_eq!(revocable.unix_millis() - old.tainted_at_ms, 38_000);
+}
+
+#[test]
+fn the_revocation_and_its_forecast_follow_the_renewals_and_not_the_spread() {
+    let mut cluster = raised();
+    cluster.accept(local_actor(), replace(&[X509], false));
+    for _ in 0..3 {
+        let step = due(&cluster).remove(0);
+        take(&mut cluster, &step, 2);
+        let sequence = cluster.state.bundle_sequence();
+        cluster.accept(server_actor(1), acknowledge(AGENT, sequence));
+    }
+    let (id, spread) = ("x0".to_owned(), Duration::from_secs(100));
+    take(&mut cluster, &RotationStep::Taint { id, spread }, 0);
+    cluster.sleep(20 * SECOND);
+    assert_eq!(due(&cluster), []);
+    let report = replaced_everything(&cluster, AGENT);
+    cluster.accept(server_actor(1), report);
+    let (revoke, now) = (due(&cluster).remove(0), cluster.timestamp());
+    assert_eq!(revoke, RotationStep::Revoke { id: "x0".into() });
+    let grace = Duration::from_secs(5);
+    assert_eq!(revoke.delay(&cluster.state, now), grace);
+    assert_eq!(
+        progress_of(&cluster)[0].expected_completion.since(now),
+        grace
     );
 }
 

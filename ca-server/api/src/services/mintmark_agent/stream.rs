@@ -41,6 +41,8 @@ const STREAM_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(30);
 const HEARTBEAT_INTERVAL_MS: u32 = 3_000;
 /// Heartbeats are aligned to multiples of this period, so that an idle server wakes up once for many streams.
 const HEARTBEAT_ALIGNMENT_MS: u64 = 100;
+/// The average interval at which this server's agents fetch the statement for a new bundle.
+const STATEMENT_INTERVAL_MS: u32 = 10;
 
 pub fn serve_push_stream(
     service: MintmarkAgentService,
@@ -194,12 +196,38 @@ impl Session {
                 incoming = self.messages.next() => incoming.transpose()?,
             };
             let Some(message) = incoming else { break };
-            note(&self.guard, &self.agent, &self.begin, message)?;
+            self.record_acknowledgement(message)?;
+            // The turn may have started on the agent's previous stream.
+            if self.told.set_turn(self.subscription.has_turn()) {
+                return Ok(Wake::Change);
+            }
         }
         Ok(Wake::End)
     }
 
+    fn record_acknowledgement(&self, message: wire::AgentMessage) -> Result<(), ApiError> {
+        let Some(wire::agent_message::Body::Acknowledge(acknowledge)) = message.body else {
+            return Err(ApiError::invalid(
+                "body",
+                "is an unexpected or unknown message",
+            ));
+        };
+        let position = acknowledge.position.as_ref().map(position_from_wire);
+        let served = ServedVersion {
+            bundle_sequence: acknowledge.bundle_sequence,
+            taint_cleared_up_to: position.filter(|_| acknowledge.holds_nothing_tainted),
+        };
+        let queue = &self.guard.acknowledgements;
+        queue.record_from_stream(&self.agent.id, served, &self.begin);
+        // Agents of release 0.4, which ask for no heartbeats, neither report their size nor finish a turn promptly.
+        if self.begin.wants_heartbeats {
+            self.subscription.record_renewals(&acknowledge);
+        }
+        Ok(())
+    }
+
     async fn next_messages(&mut self) -> Result<Outgoing, ApiError> {
+        self.told.set_turn(self.subscription.has_turn());
         let next = |state: &State, now| {
             let shared = self.push_streams.shared_update(state);
             self.told.next_update(state, shared, &self.agent.id, now)
@@ -229,7 +257,13 @@ impl Session {
         let flipped = (stale != self.told_stale).then(|| staleness(age, stale));
         self.told_stale = stale;
         self.subscription.wake_at(self.next_deadline());
-        let update = news.map(|news| Body::Update(news.into_wire()));
+        let update = news.map(|news| {
+            let agents = u32::try_from(self.push_streams.agent_count()).unwrap_or(u32::MAX);
+            Body::Update(wire::Update {
+                statement_spread_ms: agents.saturating_mul(STATEMENT_INTERVAL_MS),
+                ..news.into_wire()
+            })
+        });
         Ok(flipped.into_iter().chain(update).collect())
     }
 
@@ -320,32 +354,5 @@ fn discard(guard: &RequestGuard, banned: bool) -> wire::Update {
         banned,
         evicted: !banned,
         ..Default::default()
-    }
-}
-
-/// Processes a message from the agent.
-fn note(
-    guard: &RequestGuard,
-    agent: &AgentCaller,
-    begin: &wire::agent_message::Begin,
-    message: wire::AgentMessage,
-) -> Result<(), ApiError> {
-    match message.body {
-        Some(wire::agent_message::Body::Acknowledge(acknowledge)) => {
-            let position = acknowledge.position.as_ref().map(position_from_wire);
-            let taint_cleared_up_to = position.filter(|_| acknowledge.holds_nothing_tainted);
-            let served = ServedVersion {
-                bundle_sequence: acknowledge.bundle_sequence,
-                taint_cleared_up_to,
-            };
-            guard
-                .acknowledgements
-                .record_from_stream(&agent.id, served, begin);
-            Ok(())
-        }
-        _ => Err(ApiError::invalid(
-            "body",
-            "is an unexpected or unknown message",
-        )),
     }
 }
