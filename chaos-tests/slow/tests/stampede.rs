@@ -1,11 +1,14 @@
-//! Many agents whose SVIDs all expired while no server ran, and the load on the servers once they are back.
+//! The load on the servers when many agents need SVIDs at once: after an outage, and after a taint.
 
 #![allow(clippy::panic, clippy::print_stdout, reason = "tests")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use chaos_tests::sim::plan::{FaultTarget, PlannedFault, PlannedFaultKind, SimulationPlan};
+use chaos_tests::sim::plan::{
+    FaultTarget, OperatorAction, PlannedFault, PlannedFaultKind, SimulationPlan,
+};
+use chaos_tests::sim::power_cuts::power_cut_script;
 use chaos_tests::sim::run::{LoggedIssuance, run};
 
 /// Twice as long as an SVID lives.
@@ -94,4 +97,41 @@ fn agents_that_come_back_together_ask_for_what_they_lack_and_no_more() {
         busiest,
     );
     assert!(busiest * 2 <= times.len(), "they came all at once");
+}
+
+#[test]
+fn after_a_taint_agents_renew_each_svid_once_without_waiting_for_the_spread() {
+    let mut plan = power_cut_script();
+    (plan.shape.agents, plan.shape.spares) = (AGENTS, 0);
+    (plan.shape.svid_ttl_seconds, plan.shape.ca_ttl_seconds) = (600, 7_200);
+    plan.shape.chaos = Duration::from_secs(12);
+    plan.faults.clear();
+    plan.operator_actions = vec![(
+        Duration::from_secs(1),
+        1,
+        OperatorAction::Taint { old: false },
+    )];
+    let outcome = run(&plan);
+    if let Some(violation) = &outcome.violation {
+        panic!("{violation}");
+    }
+    let mut times: BTreeMap<&str, Vec<i64>> = BTreeMap::new();
+    for issued in outcome.issued.iter().filter(|one| one.kind == "x509") {
+        times
+            .entry(&issued.spiffe_id)
+            .or_default()
+            .push(issued.at_ms);
+    }
+    times.retain(|id, _| id.contains("/agent/") || id.contains("/user-"));
+    assert!(times.values().all(|all| all.len() <= 2), "{times:?}");
+    let mut renewed: Vec<i64> = times
+        .values()
+        .filter_map(|all| all.get(1).copied())
+        .collect();
+    renewed.sort_unstable();
+    assert_eq!(renewed.len(), 2 * AGENTS as usize, "{times:?}");
+    assert!(
+        renewed[renewed.len() - 1] - renewed[0] < 5_000,
+        "{renewed:?}"
+    );
 }

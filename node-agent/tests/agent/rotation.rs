@@ -242,3 +242,34 @@ async fn an_answer_that_comes_after_the_entry_was_taken_back_is_dropped() {
     let status = bed.first_x509().await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
 }
+
+#[tokio::test(start_paused = true)]
+async fn in_its_turn_an_agent_renews_its_workloads_in_one_call_and_then_itself() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/a"));
+    bed.world.put_entry(entry("b", "/b"));
+    let agent = bed.start().await;
+    wait_state(&agent, |state| state.svids.len() == 2).await;
+    let old = bed.world.authority().x509.id().to_owned();
+    bed.world.rotate_authority(true);
+    bed.world.with(|inner| inner.tainted.insert(old.clone()));
+    bed.world.issue_calls.store(0, Ordering::SeqCst);
+    bed.world.gate.send_replace(false);
+    let calls = || bed.world.issue_calls.load(Ordering::SeqCst);
+    for (seconds, expected) in [(86_400, 0), (0, 1)] {
+        let authority_id = old.clone();
+        bed.world.push(pb::Update {
+            taint_spreads: vec![pb::TaintSpread {
+                authority_id,
+                seconds,
+            }],
+            ..pb::Update::default()
+        });
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert_eq!(calls(), expected);
+    }
+    bed.world.gate.send_replace(true);
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert!(agent.state().is_free_of_tainted_svids());
+    assert_eq!(calls(), 2);
+}
