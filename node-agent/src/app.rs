@@ -237,6 +237,11 @@ impl RunningAgent {
         self.context.cache.watch()
     }
 
+    #[must_use]
+    pub fn metrics(&self) -> &crate::metrics::Metrics {
+        &self.context.metrics
+    }
+
     /// Watches the position up to which the cache would survive a restart.
     #[must_use]
     pub fn watch_saved_cache_position(&self) -> watch::Receiver<Option<SavedCachePosition>> {

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mintmark_runtime::network::Address;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
 use super::agent_process::AgentProcess;
@@ -57,14 +58,35 @@ impl Fleet {
     ///
     /// Their credentials and entries are created before the measurement. The agents run until the runtime shuts down.
     pub async fn enrol(&mut self, count: usize) -> Result<(Latencies, Usage)> {
+        self.enrol_on(Handle::current(), count).await
+    }
+
+    /// Enrols agents and then switches them off. They are not added to `agents`.
+    pub async fn enrol_offline(&mut self, count: usize) -> Result<()> {
+        let runtime = Runtime::new()?;
+        let (handle, online) = (runtime.handle().clone(), self.agents.len());
+        // A runtime cannot be dropped in a task, so a thread owns it until this function ends or is cancelled.
+        let (_running, ended) = std::sync::mpsc::channel::<()>();
+        std::thread::spawn(move || {
+            let _ = ended.recv();
+            drop(runtime);
+        });
+        let (latencies, _) = self.enrol_on(handle, count).await?;
+        ensure!(latencies.failures() == 0, "some agents did not enrol");
+        self.settle().await;
+        self.agents.truncate(online);
+        Ok(())
+    }
+
+    async fn enrol_on(&mut self, runtime: Handle, count: usize) -> Result<(Latencies, Usage)> {
         let nodes = self.register(count).await?;
         let agents = self.prepare(nodes).await?;
         self.agents.extend(agents.iter().map(|one| one.0.clone()));
         let start = Sample::take(&self.cluster).await;
         let rate = self.settings.enrol_rate.unwrap_or(f64::INFINITY);
         let patience = self.settings.patience();
-        let enrolled = open_loop(agents, rate, patience, |(handle, agent)| {
-            tokio::spawn(agent);
+        let enrolled = open_loop(agents, rate, patience, move |(handle, agent)| {
+            runtime.spawn(agent);
             async move { handle.wait_until(|view| view.svids >= OWN_ENTRIES).await }
         });
         Ok((enrolled.await, start.until_now(&self.cluster).await))

@@ -70,6 +70,12 @@ impl EmbeddedAgent {
                 view.entries = state.entries.len();
                 view.svids = state.svids.len();
                 view.is_denied = state.denial.is_some();
+                view.trusted_keys = trusted_keys(&state);
+                let svids = state.svids.values().take(TRACKED_SVIDS_MAX);
+                view.anchors = svids.map(|svid| svid.anchor_id.clone()).collect();
+                view.statement_spread = state.statement_spread;
+                view.hedged_calls = agent.metrics().hedged_calls.get();
+                view.failed_svids = agent.metrics().issue_failures.get();
             });
             // A second reference would make the agent copy its state for the next change.
             drop(state);
@@ -82,6 +88,16 @@ impl EmbeddedAgent {
             }
         }
     }
+}
+
+fn trusted_keys(state: &AgentState) -> Vec<String> {
+    let Some(bundle) = state.trust_bundle() else {
+        return Vec::new();
+    };
+    let x509 = bundle.x509.iter().map(|one| one.id().to_owned());
+    x509.chain(bundle.jwt.iter().map(|one| one.kid().to_owned()))
+        .chain([hex::encode(&state.defaults.trust_domain_key_pin)])
+        .collect()
 }
 
 fn install(evidence: Evidence, disk: &SimDisk) -> Result<AttestationEvidence> {
@@ -121,7 +137,7 @@ impl RenewalSchedule {
             }
             if now > old.expiry {
                 renewals.record(Err(anyhow!("an SVID expired before it was renewed")));
-            } else if current.is_some() {
+            } else if current.is_some() && now >= old.due {
                 renewals.record(Ok(now.since(old.due)));
             }
             false

@@ -10,8 +10,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::agents::Fleet;
 use super::report::{Report, Row};
 use super::scenario::{
-    ban, console, delay, growth, idle, large_agent, leader_failure, new_entry, overload, reconnect,
-    renewal, rotation, scale_out, shared_entries, soak,
+    ban, compromise, console, delay, growth, idle, large_agent, leader_failure, new_entry,
+    overload, reconnect, renewal, rotation, scale_out, shared_entries, soak,
 };
 use super::settings::{Scenario, Settings};
 use crate::cluster::Cluster;
@@ -33,6 +33,7 @@ pub fn run(binary: &Path, settings: &Settings, limit: Duration, report: &mut Rep
         let running = match scenario {
             Scenario::SharedEntries => shared_entries::run(binary, settings, report).boxed_local(),
             Scenario::LargeAgent => large_agent::run(binary, settings, report).boxed_local(),
+            Scenario::Compromise => compromise::run(binary, settings, report).boxed_local(),
             Scenario::Console => console::run(binary, settings, report).boxed_local(),
             Scenario::Delay => delay::run(binary, settings, report).boxed_local(),
             Scenario::Overload => overload::run(binary, settings, report).boxed_local(),

@@ -1,6 +1,7 @@
 //! One module for each scenario. Enrolment is part of [`super::agents::Fleet`], since all of them need it.
 
 pub mod ban;
+pub mod compromise;
 pub mod console;
 pub mod delay;
 pub mod growth;

@@ -20,6 +20,8 @@ pub enum Scenario {
     Reconnect,
     /// Time until the X.509 CA and all its SVIDs are replaced
     Rotation,
+    /// Time until no connected agent trusts the keys of a removed server; needs --servers 3
+    Compromise,
     /// Issuance outage and agent failover when the leader is killed; needs --servers 3
     LeaderFailure,
     /// Idle cost against the number of entries that all agents share
@@ -67,7 +69,7 @@ pub struct Settings {
     /// Scenarios to run
     #[arg(long, value_delimiter = ',', default_value = "enrol,idle,new-entry")]
     pub scenarios: Vec<Scenario>,
-    /// Sizes through which the fleet grows. shared-entries, console and soak use the first
+    /// Sizes through which the fleet grows. compromise, shared-entries, console and soak use the first
     #[arg(long, value_delimiter = ',', default_value = "100")]
     pub agents: Vec<usize>,
     /// Voting servers. delay and scale-out always have three, and SPIRE one

@@ -115,6 +115,17 @@ impl Usage {
         self.end.servers.iter().map(increase).sum()
     }
 
+    /// Like [`Self::increase`], for a counter that a server exports only after its first event.
+    pub fn events(&self, suffix: &str) -> Option<f64> {
+        let value = |server: &ServerSample| server.metrics.get(suffix).unwrap_or(0.0);
+        let increase = |server: &ServerSample| {
+            // A failed scrape must not count as zero.
+            server.metrics.get("raft_term")?;
+            Some(value(server) - self.earlier(server).map_or(0.0, value))
+        };
+        self.end.servers.iter().map(increase).sum()
+    }
+
     /// Bytes written to storage, as the mean over the servers.
     pub fn written_bytes(&self) -> Option<f64> {
         let written = |server: &ServerSample| {

@@ -17,8 +17,9 @@ const RENEWAL_FRACTION: f64 = 0.44;
 /// The entries are created in this many steps over one renewal period, so that renewals arrive evenly.
 const STEPS: usize = 100;
 
-pub async fn run(fleet: &Fleet, report: &mut Report) -> Result<()> {
-    let (admin, ttl) = (fleet.cluster.admin(), fleet.settings.renewal_ttl_seconds);
+/// Gives the first `agents` agents an entry with this TTL in seconds, and returns the IDs of the entries.
+pub async fn start_renewals(fleet: &Fleet, agents: usize, ttl: u16) -> Result<Vec<String>> {
+    let admin = fleet.cluster.admin();
     let short_lived = |agent_id: &str| Entry {
         x509_svid_ttl: ttl.into(),
         ..entry(
@@ -30,6 +31,7 @@ pub async fn run(fleet: &Fleet, report: &mut Report) -> Result<()> {
     let entries: Vec<Entry> = fleet
         .agents
         .iter()
+        .take(agents)
         .map(|one| short_lived(&one.id))
         .collect();
     let steps = entries.chunks(entries.len().div_ceil(STEPS).max(1));
@@ -40,6 +42,13 @@ pub async fn run(fleet: &Fleet, report: &mut Report) -> Result<()> {
         ticks.tick().await;
         ids.extend(admin.create_entries(entries).await?);
     }
+    Ok(ids)
+}
+
+pub async fn run(fleet: &Fleet, report: &mut Report) -> Result<()> {
+    let (admin, ttl) = (fleet.cluster.admin(), fleet.settings.renewal_ttl_seconds);
+    let ids = start_renewals(fleet, fleet.agents.len(), ttl).await?;
+    let period = f64::from(ttl) * RENEWAL_FRACTION;
     fleet.background.take();
     let start = Sample::take(&fleet.cluster).await;
     tokio::time::sleep(fleet.settings.span()).await;
