@@ -91,6 +91,8 @@ pub struct Inner {
     pub resumed_from: Vec<Option<(u64, u64)>>,
     /// The answers to the next attempts to open a stream.
     pub stream_refusals: Vec<Status>,
+    /// Ends an open stream with this error.
+    pub stream_error: Option<Status>,
     /// Whether an agent that renews its own SVID gets no answer.
     pub is_silent_to_renewals: bool,
     /// The bundle before the last rotation, and how many statements still tell of it.
@@ -240,6 +242,7 @@ impl World {
             entries: BTreeMap::new(),
             shared_entries: None,
             stream_refusals: Vec::new(),
+            stream_error: None,
             federated: BTreeMap::new(),
             tainted: BTreeSet::new(),
             epoch: 1,
@@ -717,7 +720,7 @@ impl Service {
 }
 
 /// Builds the status with which a server rejects an agent.
-fn denied(code: &str) -> Status {
+pub fn denied(code: &str) -> Status {
     let info = ErrorInfo {
         reason: code.to_owned(),
         domain: "mintmark".to_owned(),
@@ -1029,6 +1032,9 @@ async fn serve_stream(
     loop {
         while world.silent.load(Ordering::SeqCst) {
             changed.changed().await.map_err(|_| ())?;
+        }
+        if let Some(error) = world.with(|inner| inner.stream_error.take()) {
+            return outgoing.send(Err(error)).await.map_err(|_| ());
         }
         let stale = world.stale.load(Ordering::SeqCst);
         let (banned, evicted, next) = world.with(|inner| {
