@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    AdmitServer, ChangeSettings, RaiseFormat, Refusal, RemoveServer, ReplaceAuthorities,
-    RetireAuthority,
+    AdmitServer, ChangeSettings, RaiseFormat, RecordBundlePoll, Refusal, RemoveServer,
+    ReplaceAuthorities, RetireAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, Settings};
 use mintmark_queries::compromise::{is_distrusted, stranded_agents, unfinished_response};
@@ -211,4 +211,21 @@ fn a_compromised_authority_that_was_only_retired_is_distrusted() {
     assert_eq!(distrusted(&cluster.state), [false, false]);
     cluster.accept(local_actor(), compromise());
     assert_eq!(distrusted(&cluster.state), [false, true]);
+}
+
+#[test]
+fn a_compromise_skips_pods_and_partners_and_names_them() {
+    let mut cluster = crate::pods::cluster();
+    let issued = crate::pods::issue(&mut cluster, |_| {});
+    assert_eq!(issued.refusal(), Refusal::Unspecified);
+    let address = "192.0.2.1".to_owned();
+    cluster.accept(
+        server_actor(1),
+        Body::RecordBundlePoll(RecordBundlePoll { address }),
+    );
+    cluster.accept(local_actor(), compromise());
+    run(&mut cluster, renews, 300).unwrap();
+    let leaves = cluster.decoded_leaves().into_iter();
+    let named: BTreeSet<String> = leaves.flat_map(|leaf| leaf.missing).collect();
+    assert_eq!(Vec::from_iter(named), ["partner/192.0.2.1", "pods"]);
 }

@@ -31,7 +31,7 @@ fn pod(agent: &str) -> ScheduledPod {
 }
 
 /// A cluster with an entry for all nodes of a Kubernetes cluster, and one for the pod below it.
-fn cluster() -> TestCluster {
+pub fn cluster() -> TestCluster {
     let mut cluster = TestCluster::with_governance();
     let nodes = entry(
         "nodes",
@@ -46,7 +46,7 @@ fn cluster() -> TestCluster {
     cluster
 }
 
-fn issue(cluster: &mut TestCluster, change: impl FnOnce(&mut Intent)) -> ItemResult {
+pub fn issue(cluster: &mut TestCluster, change: impl FnOnce(&mut Intent)) -> ItemResult {
     let subject = Subject::Pod(PodSubject {
         entry_id: "web".into(),
         entry_revision: 1,
