@@ -69,14 +69,12 @@ pub(crate) fn revocation_deadline(
     match state.last_compromise_time() {
         Some(at) if must_revoke(state, old) => {
             let deadline = start.max(at).saturating_add(COMPROMISE_REVOCATION_WAIT);
-            // Make up for a late activation, unless that would cut the renewals short.
+            // Make up for a late activation, but leave time for the renewals.
             let target = at
                 .saturating_add(RESPONSE_TIME)
                 .saturating_sub(REVOCATION_GRACE);
-            match target.since(start) >= COMPROMISE_REVOCATION_WAIT / 2 {
-                true => deadline.min(target.max(renewed_by)),
-                false => deadline,
-            }
+            let earliest = renewed_by.max(start.saturating_add(COMPROMISE_REVOCATION_WAIT / 2));
+            deadline.min(target.max(earliest))
         }
         _ => start.max(renewed_by).saturating_add(step_wait(state, old)),
     }

@@ -229,3 +229,14 @@ fn a_compromise_skips_pods_and_partners_and_names_them() {
     let named: BTreeSet<String> = leaves.flat_map(|leaf| leaf.missing).collect();
     assert_eq!(Vec::from_iter(named), ["partner/192.0.2.1", "pods"]);
 }
+
+#[test]
+fn a_late_activation_shortens_the_wait_for_renewals_by_at_most_half() {
+    for (outage, expected) in [(150, 145), (220, 95)] {
+        let mut cluster = fleet(FORMAT_ROTATION_DEADLINES, 0);
+        cluster.accept(local_actor(), compromise());
+        cluster.sleep(outage * 1_000);
+        let took = run(&mut cluster, never_renews, 200).unwrap();
+        assert!(took.abs_diff(expected) <= 5, "{took}");
+    }
+}

@@ -77,14 +77,14 @@ impl ReconnectGrace {
     }
 
     /// Release 0.4 may have begun the work without announcing a deadline, so the operator gets time to start the nodes
-    /// and servers that are down.
+    /// and servers that are down. The state does not record the release, so only overdue work qualifies.
     fn waits_after_upgrade(&self, state: &State, now: Timestamp) -> bool {
         let rotation = state
             .running_replacement()
             .map(|one| Timestamp::from_unix_millis(one.started_at_ms));
         let begun = state.last_compromise_time().max(rotation);
         state.format_version() < FORMAT_ROTATION_DEADLINES
-            && begun.is_some_and(|at| at < self.started_at)
+            && begun.is_some_and(|at| self.started_at.since(at) > RESPONSE_TIME)
             && now.since(self.started_at) < RESPONSE_TIME
     }
 }
@@ -111,7 +111,8 @@ mod tests {
             assert_eq!(grace.waits_after_upgrade(&cluster.state, now), waits);
             assert!(!grace.waits_after_upgrade(&cluster.state, now.saturating_add(RESPONSE_TIME)));
             cluster.accept(local_actor(), COMPROMISE);
-            assert!(!grace.waits_after_upgrade(&cluster.state, now));
+            let restart = now.saturating_add(RECONNECT_TIME);
+            assert!(!ReconnectGrace::new(restart).waits_after_upgrade(&cluster.state, restart));
         }
     }
 }
