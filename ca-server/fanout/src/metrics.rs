@@ -18,7 +18,7 @@ impl FanoutMetrics {
     pub fn register(&self, registry: &mut Registry) {
         let help = "Entries and agents examined to route changes and to build updates for agents";
         registry.register("fanout_entries_visited", help, self.entries_visited.clone());
-        let help = "Bytes of messages sent on push streams";
+        let help = "Bytes of messages queued on push streams, apart from heartbeats";
         registry.register("fanout_bytes_sent", help, self.bytes_sent.clone());
         let help = "Times that a push stream was woken to check for changes";
         registry.register("fanout_wakeups", help, self.wakeups.clone());
