@@ -50,6 +50,7 @@ use crate::{
 };
 
 pub mod convert;
+mod heartbeats;
 mod progress;
 mod search;
 

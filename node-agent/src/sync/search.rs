@@ -18,7 +18,7 @@ use mintmark_runtime::{
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
-use super::{OpenStream, UpdateStream};
+use super::{OpenStream, UpdateStream, heartbeats::Heartbeats};
 use crate::{
     cache::state::AgentDenial,
     grpc_status::{agent_denial, is_svid_rejected, may_disagree_on_authorities, overload_delay},
@@ -37,8 +37,6 @@ const PROBE_ROUND_TRIPS: u32 = 8;
 const CONTRADICTION_TIMEOUT: Duration = Duration::from_millis(300);
 /// The same, while only one of several servers has refused. It allows for connecting at a round-trip time of 300 ms.
 const SECOND_OPINION_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How late a heartbeat may be before its server counts as silent.
-const HEARTBEAT_GRACE: Duration = Duration::from_millis(500);
 /// A first message of this size is an update, so its server is not stale. Waiting for the rest could outlast the probe,
 /// and would download it from several servers.
 const LARGE_MESSAGE_BYTES: usize = 8 << 10;
@@ -65,8 +63,8 @@ enum ProbeOutcome {
 pub(super) struct ServerSearch {
     is_stale: bool,
     /// `None` if the server sends no heartbeats, as in release 0.4.
-    heartbeat_interval: Option<Duration>,
-    silent_at: Option<Instant>,
+    heartbeats: Option<Heartbeats>,
+    is_silent: bool,
     /// A search for any healthy server. It continues until it has a result.
     any: Option<Search<SearchResult>>,
     /// A single attempt to connect to a specific server.
@@ -77,17 +75,20 @@ impl ServerSearch {
     /// Records a message from the current server, and starts or stops the search accordingly.
     pub(super) fn observe(&mut self, body: Option<&Body>, stream: &UpdateStream, from: &Address) {
         let was_stale = self.is_stale;
-        let was_silent = self.heartbeat_interval.is_some() && self.silent_at.is_none();
+        let was_silent = std::mem::take(&mut self.is_silent);
         match body {
             Some(Body::Stale(_)) => self.is_stale = true,
             Some(Body::Fresh(_)) => self.is_stale = false,
             Some(Body::Heartbeat(heartbeat)) => {
                 let interval = Duration::from_millis(heartbeat.interval_ms.into());
-                self.heartbeat_interval = Some(interval);
+                self.heartbeats
+                    .get_or_insert_with(|| Heartbeats::new(interval));
             }
             Some(Body::Update(_)) | None => {}
         }
-        self.expect_heartbeat_after(Instant::now());
+        if let Some(heartbeats) = &mut self.heartbeats {
+            heartbeats.record_message();
+        }
         if self.is_stale == was_stale && !was_silent {
             return;
         }
@@ -102,25 +103,22 @@ impl ServerSearch {
     }
 
     /// Returns when the current server will have missed a heartbeat.
-    pub(super) const fn silent_at(&self) -> Option<Instant> {
-        self.silent_at
-    }
-
-    fn expect_heartbeat_after(&mut self, heard_at: Instant) {
-        let interval = self.heartbeat_interval;
-        self.silent_at = interval.map(|interval| heard_at + interval + HEARTBEAT_GRACE);
+    pub(super) fn silent_at(&self) -> Option<Instant> {
+        let heartbeats = self.heartbeats.as_ref().filter(|_| !self.is_silent);
+        heartbeats.map(Heartbeats::silent_at)
     }
 
     /// Searches until the current server's next message, unless that message is already arriving.
     pub(super) fn begin_if_silent(&mut self, stream: &UpdateStream, session: &OpenStream) {
-        self.expect_heartbeat_after(session.progress.borrow().last_data_at);
-        if self.silent_at.is_some_and(|at| at > Instant::now()) {
+        let last_data_at = session.progress.borrow().last_data_at;
+        let heartbeats = self.heartbeats.as_mut();
+        self.is_silent = heartbeats.is_some_and(|all| all.confirm_silence(last_data_at));
+        if !self.is_silent {
             return;
         }
         let from = session.connection.address.clone();
         tracing::info!(server = %from, "the server missed a heartbeat; looking for another server");
         stream.metrics.quorum_reachable.set(0);
-        self.silent_at = None;
         self.any = Some(Box::pin(stream.clone().seek(from, true)));
     }
 
