@@ -34,6 +34,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 struct Server {
     round_trip_ms: u64,
     commit_ms: AtomicU64,
+    /// Every other health check takes this much longer.
+    jitter_ms: AtomicU64,
     is_frozen: AtomicBool,
     commits: AtomicU64,
     health_checks: AtomicU64,
@@ -52,7 +54,10 @@ impl Health for Server {
         let is_commit = !request.get_ref().service.is_empty();
         let (counter, work) = match is_commit {
             true => (&self.commits, self.commit_ms.load(SeqCst)),
-            false => (&self.health_checks, 0),
+            false => (
+                &self.health_checks,
+                self.health_checks.load(SeqCst) % 2 * self.jitter_ms.load(SeqCst),
+            ),
         };
         counter.fetch_add(1, SeqCst);
         if self.is_frozen.load(SeqCst) {
@@ -196,6 +201,17 @@ async fn an_agent_moves_to_the_nearest_server_and_then_holds_one_silent_connecti
     let checks = cluster.total(|server| &server.health_checks);
     sleep(3 * HOUR).await;
     assert_eq!(cluster.total(|server| &server.health_checks), checks);
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn varying_response_times_postpone_the_survey_but_not_for_ever() {
+    let cluster = Cluster::new(&[('a', 300), ('b', 20), ('c', 150)]).await;
+    cluster.servers[&'a'].jitter_ms.store(50, SeqCst);
+    sleep(SURVEY_DELAY_MAX).await;
+    assert_eq!(cluster.total(|server| &server.accepted), 1);
+    sleep(3 * SURVEY_DELAY_MAX).await;
+    assert_eq!(cluster.stream_server(), Some(address('b')));
     cluster.stop().await;
 }
 

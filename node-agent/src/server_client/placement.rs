@@ -24,6 +24,8 @@ pub(super) const SURVEY_DELAY_MAX: Duration = Duration::from_secs(120);
 /// Maximum number of times to probe a server that has never responded, since its address may be unreachable from this
 /// node.
 const SURVEYS_OF_UNREACHED_MAX: u32 = 4;
+/// Maximum number of surveys that are skipped because the server seems busy, since the cause may be the link's jitter.
+const SKIPPED_SURVEYS_MAX: u32 = 4;
 /// Probe timeout. It allows for a handshake and all samples, including one retransmission at a 300 ms round-trip time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of samples per probe. The fastest is used, since the first may include the handshake.
@@ -107,12 +109,18 @@ impl ServerClient {
         loop {
             self.placement_changed.wait().await;
             let mut backoff = Backoff::new(SURVEY_DELAY_FIRST, SURVEY_DELAY_MAX);
+            let mut skipped = 0;
             loop {
                 tokio::time::sleep(backoff.next_delay(draw_u64(self.entropy.as_ref()))).await;
                 let Some(current) = self.with(|known| known.stream_server.clone()) else {
                     break;
                 };
-                let has_given_up = backoff.consecutive_failures() >= SURVEYS_OF_UNREACHED_MAX;
+                if skipped < SKIPPED_SURVEYS_MAX && !self.measure_unless_busy(&current).await {
+                    skipped += 1;
+                    continue;
+                }
+                let has_given_up =
+                    backoff.consecutive_failures() >= SURVEYS_OF_UNREACHED_MAX + skipped;
                 match self.survey(&current).await {
                     Placement::Best => break,
                     Placement::BestKnown if has_given_up => break,
@@ -120,6 +128,26 @@ impl ServerClient {
                 }
             }
         }
+    }
+
+    /// Measures the current server if a survey would need that. Returns false if its response times vary, which indicates
+    /// queueing and not distance. A survey would then add handshakes to the load, and move the agent at random.
+    async fn measure_unless_busy(&self, current: &Address) -> bool {
+        let is_needed = |known: &mut KnownServers| {
+            known.order.all().len() > 1 && known.ranking.needs_measurement(current)
+        };
+        if !self.with(is_needed) {
+            return true;
+        }
+        // If the server has failed, calls and the stream leave it without a survey.
+        let Some((fastest, slowest)) = self.probe(current).await else {
+            return false;
+        };
+        let is_steady = fastest <= NEAR_MARGIN || slowest <= fastest + NEAR_MARGIN;
+        if is_steady {
+            self.with(|known| known.ranking.record(current, fastest));
+        }
+        is_steady
     }
 
     /// Probes the servers that might be better than `current`, and requests a switch to the best healthy server.
@@ -135,7 +163,7 @@ impl ServerClient {
         for server in &servers {
             if self.with(|known| known.is_worth_probing(server, current)) {
                 match self.probe(server).await {
-                    Some(round_trip) => {
+                    Some((round_trip, _)) => {
                         self.with(|known| known.ranking.record(server, round_trip));
                         healthy.push(server.clone());
                     }
@@ -170,21 +198,22 @@ impl ServerClient {
         }
     }
 
-    /// Measures the round-trip time to a healthy server. TCP connect time is not used, because behind a proxy it would
-    /// only measure the latency to the proxy.
-    async fn probe(&self, server: &Address) -> Option<Duration> {
+    /// Measures the shortest and the longest round trip to a healthy server. TCP connect time is not used, because behind
+    /// a proxy it would only measure the latency to the proxy.
+    async fn probe(&self, server: &Address) -> Option<(Duration, Duration)> {
         let channel = self.channel(server);
         let sampling = async {
-            let mut fastest = Duration::MAX;
+            let (mut fastest, mut slowest) = (Duration::MAX, Duration::ZERO);
             for _ in 0..PROBE_SAMPLES {
                 let started = Instant::now();
                 let is_ready = check_health(channel.clone()).await.ok()?;
-                fastest = fastest.min(is_ready.then(|| started.elapsed())?);
+                let took = is_ready.then(|| started.elapsed())?;
+                (fastest, slowest) = (fastest.min(took), slowest.max(took));
                 if fastest <= NEAR_MARGIN {
                     break;
                 }
             }
-            Some(fastest)
+            Some((fastest, slowest))
         };
         tokio::time::timeout(PROBE_TIMEOUT, sampling).await.ok()?
     }
