@@ -23,7 +23,9 @@ use mintmark_proto::mintmark::{
     agent::v1::{LeafPosition, ProveIssuanceRequest},
     audit::v1::Leaf,
 };
-use mintmark_runtime::{error_text::describe_with_causes, network::Address};
+use mintmark_runtime::{
+    backoff::random_fraction, error_text::describe_with_causes, network::Address,
+};
 use mintmark_tlog::{leaf_hash, note::NoteVerifier, offline::OfflineProof};
 use prost::Message as _;
 use tokio::sync::{Mutex, mpsc};
@@ -41,6 +43,10 @@ const SAMPLE_ONE_IN: u64 = 16;
 const FIRST_EPOCH: u64 = 1;
 /// The log signs a checkpoint each second.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
+/// A lookup costs another server a handshake, which is about this many times the cost of a saved statement.
+const LOOKUP_COST: u32 = 6;
+/// Limits the delay that a server can cause by overstating the size of its fleet.
+const LOOKUP_SPREAD_MAX: Duration = Duration::from_secs(180);
 /// Number of attempts, and the delay between them, when no server gives a conclusive result.
 const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -204,6 +210,9 @@ impl AuditLogChecker {
         let looking = async {
             while let Some(wanted) = pending_log_checks.0.recv().await {
                 tokio::time::sleep(CHECKPOINT_WAIT).await;
+                let checks = &self.audit_log_checks;
+                let spread = lookup_spread(checks.cache.current().statement_spread);
+                tokio::time::sleep(random_fraction(spread, draw_u64(&*checks.entropy))).await;
                 self.look_up(&wanted).await;
             }
         };
@@ -347,6 +356,13 @@ impl AuditLogChecker {
         self.audit_log_checks.epoch.fetch_max(epoch, Relaxed);
         Ok((epoch, key))
     }
+}
+
+/// Returns the period over which a fleet spreads its lookups, so that they do not slow down a mass enrolment.
+fn lookup_spread(statement_spread: Duration) -> Duration {
+    statement_spread
+        .saturating_mul(LOOKUP_COST)
+        .min(LOOKUP_SPREAD_MAX)
 }
 
 /// Classifies the absence of an SVID on a server in `epoch`.

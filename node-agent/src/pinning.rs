@@ -246,7 +246,7 @@ impl PinnedTrustDomainKey {
                 "the trust-domain key is not pinned",
             ));
         };
-        let question = statement::statement_request(&*self.host.entropy, self.kept.to_response());
+        let question = self.batch_request(self.kept.to_response());
         let asked = self.signed_statement(
             self.unverified(server),
             question,

@@ -10,13 +10,13 @@ use super::{PinnedTrustDomainKey, statement_connection::StatementConnection};
 use crate::{server_client::ServerClient, server_tls::ClientTls, trust::ServerTrust};
 
 /// The part of the wait for a statement that distance can explain.
-const UNLOADED_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The cost of the rest of an enrolment, as a multiple of the cost of its first handshake and statement.
-const REMAINING_WORK_FACTOR: u32 = 4;
+const UNLOADED_WAIT_MAX: Duration = Duration::from_millis(1_500);
+/// The cost of the rest of an enrolment, as a multiple of the queueing for its statement. `fleet` measures both.
+const REMAINING_WORK_FACTOR: u32 = 16;
 /// An agent that waits longer closes its connection. Servers limit the connections without a certificate, and keep
 /// others waiting for a free one only this long.
 const IDLE_CONNECTION_MAX: Duration = Duration::from_secs(5);
-const SPREAD_MAX: Duration = Duration::from_secs(30);
+const SPREAD_MAX: Duration = Duration::from_secs(48);
 
 /// Returns the period over which agents that arrived together spread their attestations.
 ///
@@ -80,7 +80,7 @@ mod tests {
         let spread = |(waited, is_shared)| {
             attestation_spread(Duration::from_secs(waited), is_shared).as_secs()
         };
-        let cases = [(9, false), (1, true), (5, true), (19, true)];
-        assert_eq!(cases.map(spread), [0, 0, 16, 30]);
+        let cases = [(9, false), (1, true), (3, true), (19, true)];
+        assert_eq!(cases.map(spread), [0, 0, 24, 48]);
     }
 }

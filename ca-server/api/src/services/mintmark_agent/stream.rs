@@ -42,7 +42,7 @@ const HEARTBEAT_INTERVAL_MS: u32 = 3_000;
 /// Heartbeats are aligned to multiples of this period, so that an idle server wakes up once for many streams.
 const HEARTBEAT_ALIGNMENT_MS: u64 = 100;
 /// The average interval at which this server's agents fetch the statement for a new bundle.
-const STATEMENT_INTERVAL_MS: u32 = 10;
+const STATEMENT_INTERVAL_MS: u32 = 30;
 
 pub fn serve_push_stream(
     service: MintmarkAgentService,
