@@ -3,7 +3,7 @@
 //! A commit costs a sync and about 36 KiB of writes on every server, however little it contains. A group is therefore
 //! held until it is as large as the load during the previous commit. A fixed set of callers is soon committed together
 //! without waiting for a timer, and a stream of several hundred per second is committed once per `COMMIT_INTERVAL`.
-//! Groups do not grow in a stream that is slower than one caller per `DELAY_PER_CALLER`.
+//! Groups do not grow in a stream that is slower than one caller per `DELAY_PER_CALLER`, unless nodes are attesting.
 
 use std::time::Duration;
 
@@ -50,6 +50,12 @@ impl GroupCommit {
             scheduled: Some(scheduled),
             deadline: Some(now + delay),
         };
+    }
+
+    /// Records a commit in a mass enrolment or re-attestation. Its callers arrive independently, so the size of one group
+    /// is no limit for the next.
+    pub(crate) fn record_crowd(&mut self) {
+        self.record(Self::FULL_SIZE, Self::FULL_SIZE);
     }
 
     /// Records a commit that could not wait for its group, and so does not measure the load.

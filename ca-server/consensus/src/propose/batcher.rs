@@ -14,7 +14,7 @@ use mintmark_runtime::task::Tasks;
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use self::backlog::{Backlog, bulk_size};
+use self::backlog::{Backlog, bulk_size, is_crowd};
 use super::{PendingCommand, ProposeOutcome};
 use crate::batch::{LogBatch, WriteStage};
 use crate::clocks::MemberClocks;
@@ -81,6 +81,7 @@ impl ProposalBatcher {
                 continue;
             }
             let (callers, size) = (gathered.len(), bulk_size(&gathered));
+            let is_crowd = is_crowd(&gathered);
             let (commands, verdicts) = stamp(gathered, last_time_ms);
             let (batch, mut stage) = LogBatch::for_proposal(&commands);
             let (done, mut finished) = oneshot::channel::<()>();
@@ -99,6 +100,7 @@ impl ProposalBatcher {
             };
             backlog.receive_until(&mut self.pending, written).await;
             match size.zip(backlog.bulk_size()) {
+                _ if is_crowd => group.record_crowd(),
                 Some((size, queued)) => group.record(callers + backlog.len(), size + queued),
                 None => group.record_early(),
             }

@@ -57,6 +57,20 @@ async fn a_stream_of_enrolments_shares_syncs_and_delays_no_other_command() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn enrolments_that_arrive_in_pairs_form_larger_groups() {
+    let cluster = one_server().await;
+    let before = cluster.disks[&1].syncs();
+    let enrol = async |number: u32| {
+        sleep(MS * 15 * (number / 2)).await;
+        let body = pb::command::Body::AttestNode(pb::AttestNode::default());
+        latency(&cluster, body).await
+    };
+    join_all((0..400).map(enrol)).await;
+    let syncs = cluster.disks[&1].syncs() - before;
+    assert!(syncs < 100, "{syncs}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn neither_a_short_burst_nor_a_lone_caller_is_delayed() {
     let cluster = one_server().await;
     for callers in [8, 1, 5, 2, 1] {

@@ -162,6 +162,12 @@ pub(super) fn bulk_size<'a>(
     classes.map(|class| class.map(|(size, _)| size)).sum()
 }
 
+/// Returns true if an attestation shares its entry with other commands.
+pub(super) fn is_crowd(entry: &[PendingCommand]) -> bool {
+    let attests = |one: &PendingCommand| matches!(one.command.body, Some(Body::AttestNode(_)));
+    entry.len() > 1 && entry.iter().any(attests)
+}
+
 /// Whether the proposer has stopped waiting, in which case the command was never accepted.
 fn is_abandoned(pending: &PendingCommand) -> bool {
     pending.verdict.is_closed()
