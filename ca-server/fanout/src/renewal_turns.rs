@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::wake_queue::StreamId;
 
-/// The work in progress on a LAN, in SVIDs. It is enough to share commits, and too little to fill the admission queue.
-const WINDOW: u32 = 320;
+/// The work in progress on a LAN, in SVIDs. It is enough to share commits, and ordinary renewals queue behind it.
+const WINDOW: u32 = 160;
 /// The cost of an agent's own renewal and its next handshake, in SVIDs.
 const AGENT_COST: u32 = 8;
 /// The window grows by [`WINDOW`] for each such delay on slow links, where agents mostly wait for commits.
@@ -114,25 +114,25 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_turn_ends_with_a_report_or_a_timeout_but_not_with_its_stream() {
         let mut turns = fleet(2);
-        assert_eq!(turns.start(LAN).len(), 32);
+        assert_eq!(turns.start(LAN).len(), 16);
         turns.cancel_request(0);
         turns.request(1_000, &agent(0), 2);
         assert!(turns.start(LAN).is_empty());
         // One agent renews without a turn, and another disconnects.
-        turns.finish(32, &agent(32));
-        turns.cancel_request(33);
+        turns.finish(16, &agent(16));
+        turns.cancel_request(17);
         turns.finish(1_000, &agent(0));
-        assert_eq!(turns.start(LAN), [34]);
+        assert_eq!(turns.start(LAN), [18]);
         tokio::time::advance(TURN_TIMEOUT).await;
         turns.request(1, &agent(1), 2);
-        assert_eq!(turns.start(LAN), (35..67).collect::<Vec<StreamId>>());
+        assert_eq!(turns.start(LAN), (19..35).collect::<Vec<StreamId>>());
     }
 
     #[test]
     fn fewer_large_agents_fit_and_more_on_slow_links() {
-        assert_eq!(fleet(72).start(LAN).len(), 4);
+        assert_eq!(fleet(32).start(LAN).len(), 4);
         assert_eq!(fleet(u32::MAX).start(LAN).len(), 2);
-        assert_eq!(fleet(2).start(DELAY_PER_WINDOW).len(), 64);
-        assert_eq!(fleet(2).start(Duration::from_secs(4)).len(), 128);
+        assert_eq!(fleet(2).start(DELAY_PER_WINDOW).len(), 32);
+        assert_eq!(fleet(2).start(Duration::from_secs(4)).len(), 64);
     }
 }

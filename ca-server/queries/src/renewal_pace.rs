@@ -15,7 +15,7 @@ use crate::rotation::{
 use crate::rotation_deadlines::COMPROMISE_SPREAD_MAX;
 
 /// The assumed renewal rate with turns, until there is progress to measure.
-const EXPECTED_PER_SECOND: u64 = 750;
+const EXPECTED_PER_SECOND: u64 = 400;
 /// A planning run may scan all agents, and their reports keep causing runs. This pause keeps the total cost linear.
 const PLANNING_PAUSE_PER_AGENT: Duration = Duration::from_micros(50);
 
