@@ -6,6 +6,7 @@
 )]
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,6 +14,8 @@ use benches::fleet::report::Report;
 use benches::fleet::settings::Settings;
 use benches::fleet::{plot, runner};
 use clap::Parser;
+use mintmark_identity::clock::SystemClock;
+use mintmark_runtime::telemetry::{LogFormat, init_logging};
 
 /// Measure servers with thousands of agents
 #[derive(Parser)]
@@ -28,6 +31,9 @@ enum Command {
         /// Abort a scenario after this time. Scenarios that share a fleet count as one
         #[arg(long, default_value_t = 600)]
         limit_seconds: u64,
+        /// Log filter for the embedded agents, such as `node_agent=debug`
+        #[arg(long, default_value = "off")]
+        log: String,
         #[command(flatten)]
         settings: Box<Settings>,
     },
@@ -48,8 +54,10 @@ fn main() -> Result<()> {
             targets,
             json,
             limit_seconds,
+            log,
             settings,
         } => {
+            init_logging(LogFormat::Text, &log, Arc::new(SystemClock))?;
             mintmark_runtime::hardening::raise_open_files_limit();
             let (mut report, limit) = (Report::new(json), Duration::from_secs(limit_seconds));
             for target in &targets {

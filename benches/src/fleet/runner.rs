@@ -52,7 +52,11 @@ pub fn run(binary: &Path, settings: &Settings, limit: Duration, report: &mut Rep
 ///
 /// A timeout or signal drops the future, which kills its child processes.
 fn isolated(limit: Duration, scenario: impl Future<Output = Result<()>>) -> Result<Result<()>> {
-    let runtime = tokio::runtime::Runtime::new()?;
+    // Tasks that overflow a worker's queue would otherwise starve for seconds, which no agent does on its own node.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .global_queue_interval(1)
+        .enable_all()
+        .build()?;
     let outcome = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
