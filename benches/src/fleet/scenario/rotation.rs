@@ -15,6 +15,8 @@ use crate::fleet::usage::Sample;
 /// Agents with a short-lived SVID, which cause about five ordinary renewals per second.
 const RENEWING_AGENTS: usize = 40;
 const RENEWAL_TTL_SECONDS: u16 = 20;
+/// Agents ignore a longer one.
+const STATEMENT_SPREAD_MAX: Duration = Duration::from_secs(60);
 
 pub async fn run(fleet: &Fleet, report: &mut Report) -> Result<()> {
     let ids = start_renewals(fleet, RENEWING_AGENTS, RENEWAL_TTL_SECONDS).await?;
@@ -98,7 +100,7 @@ impl FleetCost {
             .iter()
             .map(|one| one.view.borrow().statement_spread);
         let spread = spreads.fold(Duration::from_secs(2), Duration::max);
-        tokio::time::sleep(spread).await;
+        tokio::time::sleep(spread.min(STATEMENT_SPREAD_MAX)).await;
         let usage = self.start.until_now(&fleet.cluster).await;
         let (before, after) = (self.hedged_and_failed, hedged_and_failed(fleet));
         let counters = [
