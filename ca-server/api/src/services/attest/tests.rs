@@ -6,7 +6,9 @@
     reason = "tests"
 )]
 
-use mintmark_proto::mintmark::raft::v1::{BanAgent, CreateEntries, TaintAuthority};
+use mintmark_proto::mintmark::raft::v1::{
+    BanAgent, CreateEntries, RevokeAuthority, TaintAuthority,
+};
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, Entry, Selector};
 use mintmark_proto::spire::agent::agent_server::Agent as _;
 use mintmark_proto::spire::entry::entry_server::Entry as _;
@@ -255,7 +257,7 @@ async fn a_banned_agent_gets_nothing_and_does_not_come_back() {
 /// Later requests on the connection present an invalid chain, so success proves that the chain was
 /// not verified again.
 #[tokio::test(start_paused = true)]
-async fn a_connection_is_verified_once_until_the_bundle_changes_or_its_certificate_ends() {
+async fn a_connection_is_verified_once_until_an_authority_is_revoked_or_its_certificate_ends() {
     let fixture = TestServer::issuing(false).await;
     let parts = &fixture;
     let may = async |request: &Request<()>| {
@@ -297,15 +299,23 @@ async fn a_connection_is_verified_once_until_the_bundle_changes_or_its_certifica
 
     let (_, request) = &connections[2];
     may(request).await.unwrap();
-    let active = parts.consensus.read(|state| {
-        let active = state.active_authority(AuthorityKind::X509);
-        active.unwrap().id.clone()
-    });
+    let active = || {
+        parts.consensus.read(|state| {
+            let active = state.active_authority(AuthorityKind::X509);
+            active.unwrap().id.clone()
+        })
+    };
+    let authority_id = active();
     let taint = TaintAuthority {
-        authority_id: active,
+        authority_id: authority_id.clone(),
         spread_seconds: 0,
     };
     fixture.apply(command::Body::TaintAuthority(taint)).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_ne!(active(), authority_id);
+    may(request).await.unwrap();
+    let revoke = RevokeAuthority { authority_id };
+    fixture.apply(command::Body::RevokeAuthority(revoke)).await;
     assert_eq!(may(request).await.unwrap_err(), ended);
 }
 
