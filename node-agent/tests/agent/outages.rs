@@ -100,8 +100,8 @@ async fn revoked_svids_are_replaced_together() {
     stop_issuing(&bed, "a");
     bed.world.rotate_authority(false);
     wait_state(&agent, |state| state.svids.len() == 1).await;
-    bed.world.with(|inner| inner.refuse.clear());
     assert!(silent(&mut open).await);
+    bed.world.with(|inner| inner.refuse.clear());
     // A new bundle makes the agent retry at once.
     bed.world.republish_bundle();
     assert_eq!(ids(&next(&mut open).await.unwrap()), ["/a", "/b"]);
