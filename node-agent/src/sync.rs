@@ -51,6 +51,7 @@ use crate::{
 
 pub mod convert;
 mod heartbeats;
+mod mass_reconnect;
 mod progress;
 mod search;
 
@@ -172,7 +173,7 @@ impl UpdateStream {
         loop {
             let session = match next.take() {
                 Some(session) => Ok(*session),
-                None => match self.open_any(is_after_renewal, &stop).await {
+                None => match self.open_any(is_after_renewal, &backoff, &stop).await {
                     Some(opened) => opened,
                     None => return,
                 },
@@ -291,8 +292,12 @@ impl UpdateStream {
     fn retry_delay(&self, backoff: &mut Backoff, was_open: bool) -> Duration {
         let draw = draw_u64(self.host.entropy.as_ref());
         let is_first = was_open && backoff.consecutive_failures() == 0;
-        let spread = is_first.then(|| random_fraction(RECONNECT_SPREAD, draw));
-        backoff.next_delay(draw).max(spread.unwrap_or_default())
+        let spread = match is_first {
+            true => RECONNECT_SPREAD,
+            false if self.is_in_large_fleet() => OUTAGE_RETRY_MAX,
+            false => Duration::ZERO,
+        };
+        backoff.next_delay(draw).max(random_fraction(spread, draw))
     }
 
     /// Requests a full update. The server has already seen this agent's position on the previous stream.
@@ -417,6 +422,7 @@ impl UpdateStream {
     async fn open_any(
         &mut self,
         is_after_renewal: bool,
+        backoff: &Backoff,
         stop: &CancellationToken,
     ) -> Option<Result<OpenStream, Status>> {
         tokio::select! {
@@ -431,12 +437,21 @@ impl UpdateStream {
         // handshakes.
         let renewed = this.own_svid.svid().filter(|_| is_after_renewal);
         let remaining = renewed.map(|svid| svid.validity().remaining(this.host.clock.now()));
-        let servers = this.servers.for_renewal(remaining.unwrap_or_default());
+        // The first failure is that of the stream, and the second that of all servers.
+        let servers = match backoff.consecutive_failures() > 1 && this.is_in_large_fleet() {
+            true => this.servers.for_enrolment(),
+            false => this.servers.for_renewal(remaining.unwrap_or_default()),
+        };
+        let started = Instant::now();
         let opening = servers.call_any(|server| this.open(this.servers.connection(&server)), judge);
         let opened = tokio::select! {
             opened = opening => opened,
             () = stop.cancelled() => return None,
         };
+        if let Err(status) = &opened {
+            stop.run_until_cancelled(this.wait_if_congested(status, started.elapsed()))
+                .await?;
+        }
         if let Err(status) = &opened
             && is_svid_rejected(status)
         {

@@ -2,7 +2,8 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use tokio::time::{Instant, sleep, timeout};
+use mintmark_proto::mintmark::agent::v1::Update;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
 
 use crate::{
@@ -219,4 +220,31 @@ async fn a_failed_poll_is_repeated_early_only_if_the_secret_may_be_withdrawn() {
     let end = next(&mut secret).await.unwrap_err();
     assert_eq!(end.code(), Code::PermissionDenied);
     assert!(recovered_at.elapsed() < RECOVERY_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_large_fleet_backs_off_from_a_server_that_finishes_no_handshake() {
+    let mut attempts = Vec::new();
+    for statement_spread_ms in [100, 50_000] {
+        let mut bed = Bed::new().await;
+        let agent = bed.start().await;
+        bed.world.push(Update {
+            statement_spread_ms,
+            ..Update::default()
+        });
+        wait_state(&agent, |state| !state.statement_spread.is_zero()).await;
+        bed.stop_server().await;
+        let (host, address) = (bed.host(), &bed.config.server_addresses[0]);
+        let mut congested = host.network.listen(address).await.unwrap();
+        let (mut held, end) = (Vec::new(), Instant::now() + Duration::from_secs(400));
+        while let Ok(connection) = timeout_at(end, congested.accept()).await {
+            held.push(connection.unwrap());
+        }
+        attempts.push(held.len());
+        agent.stop().await;
+    }
+    assert!(
+        (10..attempts[0] * 2 / 3).contains(&attempts[1]),
+        "{attempts:?}"
+    );
 }
