@@ -16,6 +16,6 @@ fix:
 dev *args:
     cargo run -p mintmark -- dev {{args}}
 
-# The measurements of docs/performance.md.
+# Hybrid signatures and start-up. benches/README.md has the other benchmarks.
 bench:
     cargo run --release -p benches --bin measure
