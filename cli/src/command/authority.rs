@@ -64,7 +64,7 @@ Example:
     #[command(after_help = "\
 The cluster prepares new authorities, activates them once every agent trusts them, and taints the old
 ones, so that agents renew the SVIDs they signed. It revokes the old X.509 authority once no agent has an
-SVID that it signed. That takes less than a minute if all agents are connected. The old JWT authority
+SVID that it signed. That takes about a minute with 5,000 connected agents. The old JWT authority
 is removed when the last token that it signed expires. If federation partners poll the bundle endpoint,
 the new authorities first wait until partners have fetched them, 15 minutes by default.
 
