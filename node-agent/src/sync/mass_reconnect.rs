@@ -6,7 +6,10 @@
 use std::time::Duration;
 
 use mintmark_identity::entropy::draw_u64;
-use mintmark_runtime::{backoff::random_fraction, grpc::status::is_unknown_authority};
+use mintmark_runtime::{
+    backoff::random_fraction,
+    grpc::status::{is_certificate_rejected, is_unknown_authority},
+};
 use tonic::Status;
 
 use super::UpdateStream;
@@ -30,6 +33,7 @@ impl UpdateStream {
             && took >= SLOW_ATTEMPT
             && is_server_failure(failure)
             && !is_unknown_authority(failure)
+            && !is_certificate_rejected(failure)
             && servers
                 .iter()
                 .any(|one| self.servers.has_accepted_recently(one))
@@ -39,7 +43,8 @@ impl UpdateStream {
                 ?delay,
                 "the servers seem overloaded; waiting before reconnecting"
             );
-            tokio::time::sleep(delay).await;
+            // A new SVID shows that a server responds again.
+            let _ = tokio::time::timeout(delay, self.svid_version.clone().changed()).await;
         }
     }
 }
