@@ -1,4 +1,4 @@
-//! An HTTP/1.1 client that uses one connection per request.
+//! An HTTP/1.1 client that uses one connection per request, unless the caller keeps a pool.
 //!
 //! Buffered responses are subject to a size limit and a timeout. This client provides only the transport, without
 //! proxies, retries or redirects, and is intended for local services. Requests to third parties use [`super::web`].
@@ -28,6 +28,9 @@ pub(super) const USER_AGENT: &str = concat!("mintmark/", env!("CARGO_PKG_VERSION
 
 /// The future that drives a connection's I/O.
 type HttpConnection = BoxFuture<'static, hyper::Result<()>>;
+
+/// A connection that can take a request.
+pub(super) type OpenConnection = (http1::SendRequest<Full<Bytes>>, HttpConnection);
 
 /// A client for one target, with its limits.
 #[derive(Clone)]
@@ -119,8 +122,17 @@ impl HttpClient {
         &self,
         request: Request<Bytes>,
     ) -> BoxFuture<'_, Result<Response<Bytes>, HttpError>> {
+        Box::pin(async move { self.send_on(&mut None, request).await })
+    }
+
+    /// Like [`Self::send`], but uses the connection in `slot` if there is one, and leaves a reusable connection there.
+    pub(super) fn send_on<'a>(
+        &'a self,
+        slot: &'a mut Option<OpenConnection>,
+        request: Request<Bytes>,
+    ) -> BoxFuture<'a, Result<Response<Bytes>, HttpError>> {
         Box::pin(async move {
-            match tokio::time::timeout(self.timeout, self.exchange(request)).await {
+            match tokio::time::timeout(self.timeout, self.exchange(slot, request)).await {
                 Ok(answer) => answer,
                 Err(_) => Err(HttpError::TimedOut {
                     target: self.target.to_string(),
@@ -130,11 +142,22 @@ impl HttpClient {
         })
     }
 
-    async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+    async fn exchange(
+        &self,
+        slot: &mut Option<OpenConnection>,
+        request: Request<Bytes>,
+    ) -> Result<Response<Bytes>, HttpError> {
         let broken = |source: hyper::Error| self.broken(source);
-        let (mut sender, mut connection) = self.connect().await?;
+        let is_reused = slot.is_some();
+        let (mut sender, mut connection) = match slot.take() {
+            Some(open) => open,
+            None => self.connect().await?,
+        };
         let request = self.with_headers(request);
         let mut answering = Box::pin(async {
+            if is_reused {
+                sender.ready().await.map_err(broken)?;
+            }
             let answer = sender.send_request(request.map(Full::new)).await;
             let (head, body) = answer.map_err(broken)?.into_parts();
             let body = Limited::new(body, self.response_bytes_max).collect().await;
@@ -142,16 +165,21 @@ impl HttpClient {
             Ok(Response::from_parts(head, body.to_bytes()))
         });
         // Drive the connection, which may finish before the response has been fully read.
-        tokio::select! {
-            answer = &mut answering => return answer,
-            _ = &mut connection => {}
-        }
-        answering.await
+        let answer: Option<Result<_, HttpError>> = tokio::select! {
+            answer = &mut answering => Some(answer),
+            _ = &mut connection => None,
+        };
+        let Some(answer) = answer else {
+            // This fails a request that the connection never picked up.
+            drop(connection);
+            return answering.await;
+        };
+        drop(answering);
+        *slot = answer.is_ok().then_some((sender, connection));
+        answer
     }
 
-    async fn connect(
-        &self,
-    ) -> Result<(http1::SendRequest<Full<Bytes>>, HttpConnection), HttpError> {
+    async fn connect(&self) -> Result<OpenConnection, HttpError> {
         let dialed = dial(&*self.network, &self.target, ALPN_HTTP1, self.timeout).await;
         let stream = dialed.map_err(|source| HttpError::Connect {
             target: self.target.to_string(),

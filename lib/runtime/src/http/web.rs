@@ -13,8 +13,10 @@ use super::address::{WebAddress, WebLocation};
 use super::client::HttpError;
 use crate::host::Host;
 
+mod pool;
 mod request;
 
+pub use self::pool::ConnectionPool;
 pub use self::request::{Redirects, WebRequest};
 pub use super::retry::{Retries, retry_after};
 

@@ -11,11 +11,11 @@ use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 use tokio::time::Instant;
 
-use super::{WebClient, WebError};
+use super::{ConnectionPool, WebClient, WebError};
 use crate::backoff::Backoff;
 use crate::dial::DialTarget;
 use crate::http::address::Origin;
-use crate::http::client::{HttpClient, HttpError};
+use crate::http::client::{HttpClient, HttpError, OpenConnection};
 use crate::http::proxy::{Proxy, check_public};
 use crate::http::retry::{Retries, is_temporary_status, retry_after};
 use crate::network::PublicNetwork;
@@ -64,6 +64,7 @@ pub struct WebRequest<'a> {
     retries: Retries,
     redirects: Redirects,
     is_direct: bool,
+    pool: Option<&'a ConnectionPool>,
 }
 
 // The query, headers and body may contain secrets.
@@ -93,6 +94,7 @@ impl<'a> WebRequest<'a> {
             retries,
             redirects: Redirects::Never,
             is_direct: false,
+            pool: None,
         }
     }
 
@@ -130,6 +132,12 @@ impl<'a> WebRequest<'a> {
     /// Bypasses any proxy. Use this for metadata services, which may be configured with a custom address.
     pub fn direct(mut self, is_direct: bool) -> Self {
         self.is_direct = is_direct;
+        self
+    }
+
+    /// Reuses the pool's connections. The request must be idempotent.
+    pub fn pool(mut self, pool: &'a ConnectionPool) -> Self {
+        self.pool = Some(pool);
         self
     }
 
@@ -234,13 +242,23 @@ impl<'a> WebRequest<'a> {
                 source,
             })?;
         }
+        // A plaintext request to a proxy needs the rewriting in `route`.
+        let pool = self.pool.filter(|_| proxy.is_none() || hop.origin.is_https);
+        if let Some((client, open)) = pool.and_then(|pool| pool.take(&hop.origin)) {
+            match send_pooled(pool, &hop.origin, client, Some(open), hop.request.clone()).await {
+                // The server has closed the idle connection.
+                Err(HttpError::ConnectionBroken { .. }) => {}
+                outcome => return Ok(outcome?),
+            }
+        }
         let (client, request) = self.route(hop, proxy).map_err(setup)?;
         let trust = match self.trust {
             Trust::System => TrustSource::System,
             Trust::Roots(_) => TrustSource::Configured,
             Trust::Config(_) => TrustSource::Spiffe,
         };
-        let outcome = match (client.send(request).await, proxy) {
+        let outcome = send_pooled(pool, &hop.origin, client, None, request).await;
+        let outcome = match (outcome, proxy) {
             (Ok(response), Some(proxy))
                 if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED =>
             {
@@ -298,4 +316,19 @@ impl<'a> WebRequest<'a> {
         }
         Ok((client, request))
     }
+}
+
+/// Sends a request, and returns its connection to the pool.
+async fn send_pooled(
+    pool: Option<&ConnectionPool>,
+    origin: &Origin,
+    client: HttpClient,
+    mut connection: Option<OpenConnection>,
+    request: Request<Bytes>,
+) -> Result<Response<Bytes>, HttpError> {
+    let response = client.send_on(&mut connection, request).await?;
+    if let (Some(pool), Some(connection)) = (pool, connection) {
+        pool.put(origin, client, connection);
+    }
+    Ok(response)
 }

@@ -21,6 +21,7 @@ use crate::network::{Address, BoxStream, Listener, Network, SocketPermissions};
 use crate::testing::MemoryHost;
 use crate::tls::test_ca::TestCa;
 
+mod pool;
 mod proxies;
 mod retries;
 mod tls;
