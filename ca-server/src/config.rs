@@ -3,6 +3,7 @@
 //! Values are not validated and defaults are not applied until [`RawConfig::check`] is called, which returns either a
 //! [`Config`] or a list of all errors.
 
+pub mod archive;
 pub mod checked;
 mod faults;
 pub mod limits;

@@ -10,7 +10,7 @@ use ca_server_api::health::with_current_figures;
 use ca_server_api::metrics::Metrics;
 use mintmark_audit::AuditLog;
 use mintmark_consensus::Consensus;
-use mintmark_events::forecast;
+use mintmark_events::forecast::{self, LogLimits};
 use mintmark_fanout::PushStreams;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Trouble};
@@ -57,6 +57,7 @@ impl HealthReporter {
                 disk_free_bytes: space.free_bytes,
                 disk_size_bytes: space.total_bytes,
                 audit_growth,
+                audit_archive: self.audit.archive_health(&self.consensus),
                 kek: Some(self.seal.kek_health()),
                 agents: u32::try_from(self.push_streams.agent_count()).unwrap_or(u32::MAX),
                 troubles: self.troubles(),
@@ -105,36 +106,40 @@ fn describe_log_conflict(consensus: &Consensus) -> Option<String> {
 #[derive(Default)]
 struct GrowthMeter {
     growth: Option<AuditGrowth>,
-    /// When the measurement was taken, and the retention period at that time.
-    taken: Option<(Instant, Option<Duration>)>,
+    /// When the measurement was taken, and the limits at that time.
+    taken: Option<(Instant, LogLimits)>,
 }
 
 impl GrowthMeter {
     async fn read(&mut self, reporter: &HealthReporter) -> Option<AuditGrowth> {
-        let retention = audit_retention(&reporter.consensus);
-        let is_current = |(at, with): (Instant, Option<Duration>)| {
-            at.elapsed() < GROWTH_INTERVAL && with == retention
-        };
+        let limits = audit_limits(&reporter.consensus);
+        let interval = GROWTH_INTERVAL.min(limits.window.unwrap_or(Duration::MAX));
+        let is_current =
+            |(at, with): (Instant, LogLimits)| at.elapsed() < interval && with == limits;
         if !self.taken.is_some_and(is_current) {
             let now = reporter.host.clock.now();
-            self.growth = reporter.audit.measure_growth(now, retention).await;
-            self.taken = Some((Instant::now(), retention));
+            self.growth = reporter.audit.measure_growth(now, limits).await;
+            self.taken = Some((Instant::now(), limits));
         }
         self.growth
     }
 }
 
-fn audit_retention(consensus: &Consensus) -> Option<Duration> {
-    consensus.read(|state| forecast::retention_period(state.settings()))
+fn audit_limits(consensus: &Consensus) -> LogLimits {
+    consensus.read(|state| {
+        let settings = state.settings();
+        LogLimits {
+            retention: forecast::retention_period(settings),
+            window: settings.and_then(|set| forecast::local_window(set.keep_local_seconds)),
+            has_archive: !state.audit_storage().parts.is_empty(),
+        }
+    })
 }
 
 /// When the audit log is expected to fill this server's disk, in Unix seconds; 0 if there is no forecast.
 #[must_use]
 pub fn audit_disk_full_at(consensus: &Consensus, now: Timestamp) -> i64 {
     let health = consensus.member_health().own_health();
-    let growth = health.audit_growth.filter(|_| health.disk_size_bytes > 0);
-    let (free, retention) = (health.disk_free_bytes, audit_retention(consensus));
-    let left = growth.and_then(|growth| forecast::time_until_full(&growth, free, retention));
-
+    let left = forecast::time_left(&health, audit_limits(consensus).retention);
     left.map_or(0, |left| now.saturating_add(left).unix_secs())
 }

@@ -277,6 +277,7 @@ fn create_stores(
     let leaves = LeafStore::open(Arc::clone(disk), &paths.leaves_file())?;
     // A new epoch starts in the newest format.
     leaves.enable_compact_layout();
+    leaves.release(epoch.state().audit_storage().released);
     Ok((paths, leaves))
 }
 

@@ -5,6 +5,7 @@
 
 mod install;
 mod moto;
+mod seaweed;
 mod softhsm;
 mod vault;
 
@@ -14,6 +15,7 @@ use std::process::{Child, Command, Stdio};
 
 pub use self::install::Counterpart;
 pub use self::moto::Moto;
+pub use self::seaweed::SeaweedFs;
 pub use self::softhsm::SoftHsm;
 pub use self::vault::Vault;
 use crate::real_processes::binary::mintmark_binary;

@@ -28,6 +28,7 @@ mod deleted_entries_get_nothing;
 mod doctor_reports_outages;
 mod entry_calls_are_linearizable;
 mod equal_position_equal_state;
+mod events_are_on_a_quorum_or_archived;
 mod evicted_agents_get_nothing;
 mod failing_servers_release_proxies;
 mod keys_stay_off_disks;
@@ -140,6 +141,7 @@ impl Invariants {
             Box::<nobody_renews_in_a_loop::NobodyRenewsInALoop>::default(),
             Box::<node_ids_are_fresh::NodeIdsAreFresh>::default(),
             Box::<audit_log_is_one::AuditLogIsOne>::default(),
+            Box::<events_are_on_a_quorum_or_archived::EventsAreOnAQuorumOrArchived>::default(),
             Box::<leaders_have_what_is_applied::LeadersHaveWhatIsApplied>::default(),
             Box::new(partners_know_active_authorities::PartnersKnowActiveAuthorities),
             Box::new(changes_are_in_the_log::ChangesAreInTheLog),
@@ -155,7 +157,7 @@ impl Invariants {
             Box::new(evicted_agents_get_nothing::EvictedAgentsGetNothing),
             Box::new(deleted_entries_get_nothing::DeletedEntriesGetNothing),
             Box::new(tokens_admit_one_key::TokensAdmitOneKey),
-            Box::new(sinks_miss_nothing::SinksMissNothing),
+            Box::<sinks_miss_nothing::SinksMissNothing>::default(),
             Box::new(keys_stay_off_disks::KeysStayOffDisks),
             Box::new(entry_calls_are_linearizable::EntryCallsAreLinearizable),
             Box::new(operators_stay_in_their_roles::OperatorsStayInTheirRoles),

@@ -4,7 +4,7 @@
 //!
 //! It makes no judgements: those are in `crate::invariant`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
@@ -173,6 +173,8 @@ pub struct Oracle {
     pub held: BTreeMap<(String, u32), Vec<ReceivedSvid>>,
     /// The audit log as each server gave it at the end, by machine.
     pub leaves: BTreeMap<String, Vec<Vec<u8>>>,
+    /// The indexes of those that each server had in its own store, in runs with an archive.
+    pub local_events: BTreeMap<String, BTreeSet<u64>>,
     /// When the auditor started reading the log. SVIDs issued later may be missing from it.
     pub audited_at: Duration,
     pub record_order: Vec<OrderRecord>,

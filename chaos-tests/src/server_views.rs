@@ -27,6 +27,8 @@ pub struct ServerView {
     pub audit_size: u64,
     /// Root over them.
     pub audit_root: Vec<u8>,
+    /// The number of events that servers no longer keep.
+    pub released: u64,
     /// Leaves and root of the last signed checkpoint.
     pub checkpoint: Option<(u64, Vec<u8>)>,
     pub bundle_sequence: u64,
@@ -115,6 +117,9 @@ impl ServerViews {
                 let (index, size) = (position.index, view.audit_size);
                 told.push((name.clone(), format!("applied {index}, log has {size}")));
             }
+            if known.map_or(0, |known| known.released) != view.released {
+                told.push((name.clone(), format!("released {}", view.released)));
+            }
             self.changed.push(name.clone());
             self.servers.insert(name.clone(), view);
         }
@@ -189,6 +194,7 @@ fn view(
         snapshots_installed: consensus.snapshots_installed(),
         audit_size: state.audit_size(),
         audit_root: state.audit_root().to_vec(),
+        released: state.audit_storage().released,
         checkpoint: state
             .latest_checkpoint()
             .map(|last| (last.size, last.root.clone())),

@@ -9,6 +9,7 @@
 
 pub mod agent;
 pub mod approvers;
+pub mod archive;
 pub mod attestor;
 pub mod clock;
 pub mod conditions;
@@ -16,6 +17,7 @@ pub mod consumers;
 pub mod faults;
 pub mod federation;
 pub mod ground_truth;
+mod https;
 pub mod key_services;
 pub mod local_faults;
 pub mod machine;

@@ -21,6 +21,7 @@ mod without_daemons;
 use std::any::TypeId;
 use std::ffi::OsString;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use args::{Cli, Color, Command};
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
@@ -207,7 +208,12 @@ fn execute_on(
         .enable_all()
         .build()
         .map_err(|e| Failure::new("MM-3000", Exit::Failure, "cannot start").with_cause(&e))
-        .and_then(|runtime| runtime.block_on(command));
+        .and_then(|runtime| {
+            let outcome = runtime.block_on(command);
+            // Dropping the runtime would wait forever for a read from a hung network mount.
+            runtime.shutdown_timeout(Duration::from_secs(10));
+            outcome
+        });
     match outcome {
         Ok(code) => ExitCode::from(code),
         Err(failure) if failure.is_output_closed() => ExitCode::SUCCESS,

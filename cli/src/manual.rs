@@ -16,6 +16,7 @@ const PAGES: &[(&str, &str)] = pages![
     "decisions/0031-clocks-of-servers",
     "guides/approvals",
     "guides/audit",
+    "guides/audit-archive",
     "guides/auto-unseal",
     "guides/brokers",
     "guides/ci-jobs",

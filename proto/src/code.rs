@@ -219,6 +219,10 @@ codes! {
     NO_CHECKPOINT = 1402;
     /// Leaves are not on this server yet.
     LEAVES_MISSING = 1403;
+    /// The audit events were dropped.
+    AUDIT_DROPPED = 1404;
+    /// The audit events cannot be read from the archive.
+    AUDIT_ARCHIVE = 1405;
     /// Replayable evidence was presented for an instance that has already joined.
     EVIDENCE_USED = 1410;
     /// The TPM is not enrolled.

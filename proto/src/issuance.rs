@@ -47,8 +47,8 @@ macro_rules! blockers {
 }
 
 blockers! {
-    /// The server is unreachable, and last reported a full disk. A server stops when a write fails.
-    DiskFull => "disk_full", "its disk was full";
+    /// The server last reported a full disk. It admits no issuance, and stops when a write fails.
+    DiskFull => "disk_full", "its disk is full";
     /// The responding server cannot reach it. It may still issue on the other side of a partition.
     Unreachable => "unreachable", "does not answer";
     /// Its key-encryption key is missing.

@@ -25,6 +25,7 @@ pub mod testing;
 
 pub use approval_gate::GuardedApprovals;
 pub use components::{Components, ServerResources, ServiceSettings};
+pub use issuance::admission::Admission;
 pub use request::{RequestGuard, check_accepted};
 pub use services::agent::pruning::prune_terminated_agents;
 pub use services::cluster::status::StatusReader;

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mintmark_access::Action;
+use mintmark_audit::archive::ArchiveMetrics;
 use mintmark_audit::detection::DetectionMetrics;
 use mintmark_audit::sink::SinkMetrics;
 use mintmark_consensus::{ClockState, LinkStatistics};
@@ -138,6 +139,7 @@ pub struct Metrics {
     last_leader: Arc<AtomicU64>,
     /// Per audit sink.
     pub audit_sinks: SinkMetrics,
+    pub audit_archive: ArchiveMetrics,
     /// For the audit log's detection rules.
     pub detection: DetectionMetrics,
     /// Per trust bundle publisher.
@@ -268,6 +270,7 @@ impl Metrics {
             data_free: Gauge::default(),
             data_size: Gauge::default(),
             audit_sinks: SinkMetrics::default(),
+            audit_archive: ArchiveMetrics::default(),
             detection: DetectionMetrics::default(),
             publication: PublicationMetrics::default(),
             sealed: Gauge::default(),
@@ -412,6 +415,7 @@ impl Metrics {
             let help = "Size of the file system that holds the data";
             registry.register("data_size_bytes", help, self.data_size.clone());
             self.audit_sinks.register(registry);
+            self.audit_archive.register(registry);
             self.publication.register(registry);
             let api = registry.sub_registry_with_prefix("api");
             self.api_listener.register(api);

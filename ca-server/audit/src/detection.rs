@@ -19,6 +19,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::task::periodic::PeriodicSchedule;
 use mintmark_state::{FINDINGS_MAX, FORMAT_RELEASE_0_3, State};
+use mintmark_tlog::tile::TILE_WIDTH;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -118,6 +119,7 @@ impl DetectionJob {
     /// Processes all new events.
     async fn look(&self, watched: &mut Option<DetectionState>) -> Result<(), DetectionError> {
         let recorded = self.consensus.read(State::detection_next_leaf);
+        let recorded = recorded.max(self.leaves.first_local());
         if watched.is_none() {
             *watched = Some(self.catch_up(recorded).await?);
         }
@@ -136,6 +138,11 @@ impl DetectionJob {
                 recorded = log.next;
             }
         }
+        // Servers release events only up to the recorded progress, so a window needs it for every tile.
+        let window = |state: &State| state.settings().map_or(0, |one| one.keep_local_seconds);
+        if log.next / TILE_WIDTH > recorded / TILE_WIDTH && self.consensus.read(window) > 0 {
+            self.record(log.next, Vec::new()).await?;
+        }
         Ok(())
     }
 
@@ -144,10 +151,11 @@ impl DetectionJob {
         let mut detector = SuspiciousActivityDetector::new(self.rules.clone());
         let memory = detector.longest_lookback();
         let oldest = recorded.saturating_sub(LOOK_BACK_MAX);
+        let oldest = oldest.max(self.leaves.first_local());
         let mut start = recorded;
         // Double the step each time, to minimize the number of events that are read twice.
         let mut step = CHUNK_LEAVES_MAX;
-        let last_time = self.time_of(recorded.saturating_sub(1)).await?;
+        let last_time = self.time_of(recorded.saturating_sub(1).max(oldest)).await?;
         while start > oldest {
             start = start.saturating_sub(step).max(oldest);
             step = step.saturating_mul(2);

@@ -32,16 +32,16 @@ impl LogDiskUsage {
         }
     }
 
-    /// Returns the total size of the files.
+    /// Returns the space that the files occupy. They are sparse, so their lengths overstate it.
     #[must_use]
     pub fn total_bytes(&self) -> u64 {
         let [hashes, search] = [HASHES_FILE, SEARCH_FILE].map(|file| self.folder.join(file));
         let files = [&self.leaves, &hashes, &search];
-        let lengths = files.map(|file| self.disk.length(file).unwrap_or(0));
-        lengths.into_iter().fold(0, u64::saturating_add)
+        let sizes = files.map(|file| self.disk.allocated_bytes(file).unwrap_or(0));
+        sizes.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Returns the log's current size and its growth over the last day.
+    /// Returns the log's current size and its growth over the last day, or over the local window if that is shorter.
     pub async fn growth(&self, search: &SearchIndex, leaf_count: u64, now_ms: i64) -> LogGrowth {
         let day = i64::try_from(DAY.as_millis()).unwrap_or(i64::MAX);
         let before = search

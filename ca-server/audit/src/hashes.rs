@@ -3,7 +3,9 @@
 //! - Hashes are stored separately from the leaves, so that a leaf altered later can be identified.
 //! - At the head of the log, hashes are recorded only if they match the root in the replicated state.
 //! - Recording lags the log by less than a second and never blocks it.
+//! - The tiles of released leaves are removed, and read from the archive when a client needs them.
 
+mod release;
 mod tile_tables;
 
 use std::collections::BTreeMap;
@@ -24,8 +26,10 @@ use mintmark_consensus::store::record::RecordDamage;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_state::erased::stored_hash;
-use mintmark_tlog::checked_tiles::{TileHashReader, TileReadError, TileReader};
-use mintmark_tlog::proof::ProofError;
+use mintmark_tlog::checked_tiles::{
+    TileHashReader, TileReadError, TileReader, tile_containing_node,
+};
+use mintmark_tlog::proof::{ProofError, ReadError};
 use mintmark_tlog::tile::{TILE_HEIGHT, TILE_WIDTH, decode_hashes, encode_hashes};
 use mintmark_tlog::{Frontier, Hash, consistency_proof, inclusion_proof, root_at_size};
 use parking_lot::{Mutex, MutexGuard};
@@ -33,6 +37,8 @@ use thiserror::Error;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::release::read_released;
+use super::released::tiles_before;
 use super::tail::{
     CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, LogHead, RecordedHashes,
     read_when_stored,
@@ -82,7 +88,11 @@ pub struct InclusionProof {
 
 /// The recorded hashes. Clones share the store.
 #[derive(Debug, Clone)]
-pub struct HashStore(Arc<Shared>);
+pub struct HashStore {
+    shared: Arc<Shared>,
+    /// The source of released tiles.
+    log: Option<Arc<dyn CommittedLeaves>>,
+}
 
 #[derive(Debug)]
 struct Shared {
@@ -99,6 +109,8 @@ struct Shared {
 struct TreeEdge {
     frontier: Frontier,
     tiles: BTreeMap<u8, Vec<Hash>>,
+    /// Number of leaves whose tiles have been removed.
+    released: u64,
 }
 
 impl HashStore {
@@ -115,13 +127,14 @@ impl HashStore {
             PageVerification::WhenRead,
         )?;
         let edge = TreeEdge::load(&database.read()?)?;
-        Ok(Self(Arc::new(Shared {
+        let shared = Arc::new(Shared {
             size: watch::Sender::new(edge.frontier.size()),
             database: Arc::new(database),
             disk,
             edge: Mutex::new(edge),
             writing: tokio::sync::Mutex::default(),
-        })))
+        });
+        Ok(Self { shared, log: None })
     }
 
     /// Opens or creates the file in a directory.
@@ -135,6 +148,13 @@ impl HashStore {
         opened.unwrap_or(Err(StoreError::Interrupted { file: HASHES_FILE }))
     }
 
+    /// Returns a handle that reads released tiles from `log`, or fails to read them if it is `None`.
+    #[must_use]
+    pub fn with_released_tiles(&self, log: Option<Arc<dyn CommittedLeaves>>) -> Self {
+        let shared = Arc::clone(&self.shared);
+        Self { shared, log }
+    }
+
     /// Number of leaves whose hashes are recorded.
     #[must_use]
     pub fn size(&self) -> u64 {
@@ -143,14 +163,14 @@ impl HashStore {
 
     /// Waits until the hashes of `size` leaves are recorded. Cancel safe.
     pub async fn wait_for_size(&self, size: u64) {
-        let mut sizes = self.0.size.subscribe();
+        let mut sizes = self.shared.size.subscribe();
         // The channel cannot close, because `self` holds the sender.
         let _ = sizes.wait_for(|now| *now >= size).await;
     }
 
     /// Waits until a write fails with a disk error.
     pub async fn wait_for_failure(&self) -> StoreError {
-        self.0.database.wait_for_failure().await
+        self.shared.database.wait_for_failure().await
     }
 
     /// Records the hashes of the next leaves. If `head` is given, the resulting tree must match its size and root.
@@ -163,7 +183,7 @@ impl HashStore {
         head: Option<&LogHead>,
         is_compact: bool,
     ) -> Result<(), HashesError> {
-        let _in_order = self.0.writing.lock().await;
+        let _in_order = self.shared.writing.lock().await;
         let mut edge = self.edge().clone();
         let mut changed = BTreeMap::new();
         for leaf in leaves {
@@ -173,7 +193,7 @@ impl HashStore {
         if head.is_some_and(|head| head.size != size || head.root != edge.frontier.root()) {
             return Err(HashesError::Diverged { size });
         }
-        let database = Arc::clone(&self.0.database);
+        let database = Arc::clone(&self.shared.database);
         let frontier = edge.frontier.encode();
         self.run(move || {
             database.write(|writing| {
@@ -186,7 +206,7 @@ impl HashStore {
         })
         .await?;
         *self.edge() = edge;
-        self.0.size.send_replace(size);
+        self.shared.size.send_replace(size);
         Ok(())
     }
 
@@ -199,21 +219,7 @@ impl HashStore {
         index: u64,
         size: u64,
     ) -> Result<InclusionProof, HashesError> {
-        if size > self.size() {
-            return Err(HashesError::NotRecorded { size });
-        }
-        let database = Arc::clone(&self.0.database);
-        let prove = move || {
-            let tiles = TileHashReader(Tiles::new(database.read()?));
-            let made = inclusion_proof(&tiles, index, size).and_then(|hashes| {
-                Ok(InclusionProof {
-                    hashes,
-                    root: root_at_size(&tiles, size)?,
-                })
-            });
-            Ok(made)
-        };
-        self.run(prove).await?.map_err(HashesError::Proof)
+        self.prove(index, size, inclusion_proof).await
     }
 
     /// Proves that the tree of `old_size` leaves is a prefix of the tree of `size` leaves.
@@ -225,45 +231,76 @@ impl HashStore {
         old_size: u64,
         size: u64,
     ) -> Result<Vec<Hash>, HashesError> {
+        Ok(self.prove(old_size, size, consistency_proof).await?.hashes)
+    }
+
+    /// Builds a proof from the local tiles, and retries it with each released tile that turns out to be missing.
+    async fn prove(
+        &self,
+        position: u64,
+        size: u64,
+        prover: Prover,
+    ) -> Result<InclusionProof, HashesError> {
         if size > self.size() {
             return Err(HashesError::NotRecorded { size });
         }
-        let database = Arc::clone(&self.0.database);
-        let prove = move || {
-            Ok(consistency_proof(
-                &TileHashReader(Tiles::new(database.read()?)),
-                old_size,
-                size,
-            ))
-        };
-        self.run(prove).await?.map_err(HashesError::Proof)
+        let mut fetched = BTreeMap::new();
+        loop {
+            let (database, read) = (
+                Arc::clone(&self.shared.database),
+                Mutex::new(fetched.clone()),
+            );
+            let prove = move || {
+                let reader = database.read()?;
+                let tiles = TileHashReader(Tiles { reader, read });
+                Ok(prover(&tiles, position, size).and_then(|hashes| {
+                    let root = root_at_size(&tiles, size)?;
+                    Ok(InclusionProof { hashes, root })
+                }))
+            };
+            let proof = self.run(prove).await?;
+            if let Err(ProofError::Read(ReadError::Missing { level, index })) = proof
+                && let Some(tile) = tile_containing_node(level, index, size)
+                && let Entry::Vacant(place) = fetched.entry(key(tile_level(level), tile.index))
+            {
+                place.insert(Some(
+                    self.hashes_of_tile(tile_level(level), tile.index).await?,
+                ));
+            } else {
+                return proof.map_err(HashesError::Proof);
+            }
+        }
     }
 
     /// Returns the first `width` hashes of a tile.
     ///
     /// # Errors
-    /// Fails if the tile has fewer than `width` hashes, or on a disk error.
-    pub async fn tile(&self, level: u8, number: u64, width: u16) -> Result<Vec<u8>, StoreError> {
-        let database = Arc::clone(&self.0.database);
-        self.run(move || {
-            let tile = read_tile(&database.read()?, level, number)?;
-            let wanted = tile.as_ref().and_then(|tile| tile.get(..width.into()));
-            wanted
-                .map(encode_hashes)
-                .ok_or_else(|| missing(level, number))
-        })
-        .await
+    /// Fails if the tile has fewer than `width` hashes, or cannot be read from the disk or the archive.
+    pub async fn tile(&self, level: u8, number: u64, width: u16) -> Result<Vec<u8>, HashesError> {
+        let tile = self.hashes_of_tile(level, number).await?;
+        let wanted = tile.get(..width.into()).map(encode_hashes);
+        Ok(wanted.ok_or_else(|| missing(level, number))?)
+    }
+
+    async fn hashes_of_tile(&self, level: u8, number: u64) -> Result<Vec<Hash>, HashesError> {
+        let database = Arc::clone(&self.shared.database);
+        let read = move || read_unless_released(&database.read()?, level, number);
+        if let Some(tile) = self.run(read).await? {
+            return Ok(tile);
+        }
+        let log = self.log.as_ref().ok_or(LeavesError::NoArchive)?;
+        Ok(log.read_released_tile(level, number).await?)
     }
 
     fn edge(&self) -> MutexGuard<'_, TreeEdge> {
-        self.0.edge.lock()
+        self.shared.edge.lock()
     }
 
     async fn run<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<R, StoreError> + Send + 'static,
     ) -> Result<R, StoreError> {
-        let finished = self.0.disk.run(work).await;
+        let finished = self.shared.disk.run(work).await;
         finished.unwrap_or(Err(StoreError::Interrupted { file: HASHES_FILE }))
     }
 }
@@ -272,14 +309,16 @@ impl HashStore {
 impl RecordedHashes for HashStore {
     async fn leaf_hashes(&self, start: u64, end: u64) -> Result<Vec<Hash>, LeavesError> {
         let end = end.min(self.size());
-        let database = Arc::clone(&self.0.database);
+        let database = Arc::clone(&self.shared.database);
         let read = move || {
             let reading = database.read()?;
             let mut hashes = Vec::new();
             let mut next = start;
             while next < end {
                 let (number, offset) = (next / TILE_WIDTH, next % TILE_WIDTH);
-                let tile = read_tile(&reading, 0, number)?.unwrap_or_default();
+                let Some(tile) = read_unless_released(&reading, 0, number)? else {
+                    break;
+                };
                 let wanted = end
                     .saturating_sub(number.saturating_mul(TILE_WIDTH))
                     .min(TILE_WIDTH);
@@ -326,6 +365,7 @@ impl TreeEdge {
         let mut edge = Self {
             frontier,
             tiles: BTreeMap::new(),
+            released: read_released(reading)?,
         };
         let mut nodes = edge.frontier.size();
         for level in 0..=tile_level(u8::MAX) {
@@ -371,12 +411,8 @@ struct Tiles {
     read: Mutex<BTreeMap<u64, Option<Vec<Hash>>>>,
 }
 
-impl Tiles {
-    fn new(reader: RecordReader) -> Self {
-        let read = Mutex::default();
-        Self { reader, read }
-    }
-}
+/// Generates the hashes of a proof from a position and a tree size.
+type Prover = fn(&TileHashReader<Tiles>, u64, u64) -> Result<Vec<Hash>, ProofError>;
 
 impl TileReader for Tiles {
     fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
@@ -404,6 +440,20 @@ fn read_tile(
         damage: RecordDamage::UndecodableContent,
     })?;
     Ok(Some(tile.to_vec()))
+}
+
+/// Reads a tile that must exist. Returns `None` if it has been released.
+fn read_unless_released(
+    reading: &RecordReader,
+    level: u8,
+    number: u64,
+) -> Result<Option<Vec<Hash>>, StoreError> {
+    match read_tile(reading, level, number)? {
+        None if number >= tiles_before(read_released(reading)?, level) => {
+            Err(missing(level, number))
+        }
+        tile => Ok(tile),
+    }
 }
 
 fn slice(tile: &[Hash], start: u64, end: u64) -> Option<&[Hash]> {
@@ -467,15 +517,24 @@ impl HashRecorder {
         }
     }
 
-    async fn catch_up(&self) -> Result<(), HashesError> {
+    pub(crate) async fn catch_up(&self) -> Result<(), HashesError> {
         let head = self.leaves.head();
         loop {
+            if self.leaves.first_local() > self.hashes.edge().released {
+                let (_, prefix) = self.leaves.storage();
+                self.hashes.release(prefix).await?;
+            }
             let start = self.hashes.size();
             if start >= head.size {
                 return Ok(());
             }
             let end = head.size.min(start.saturating_add(CHUNK_LEAVES_MAX));
-            let leaves = read_when_stored(&*self.leaves, start, end, CHUNK_BYTES_MAX).await?;
+            let read = read_when_stored(&*self.leaves, start, end, CHUNK_BYTES_MAX).await;
+            // A read that was overtaken by a release may have failed, which must not stop the recording.
+            if start < self.leaves.first_local() {
+                continue;
+            }
+            let leaves = read?;
             let reached = start.saturating_add(leaves.len() as u64);
             let reached_head = (reached == head.size).then_some(&head);
             let is_compact = self.leaves.has_compact_layout();

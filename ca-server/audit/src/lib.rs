@@ -8,6 +8,7 @@
     reason = "only this repository uses the crate: comments say what a name cannot"
 )]
 
+pub mod archive;
 pub mod checkpoint;
 pub mod committed;
 pub mod detection;
@@ -15,6 +16,7 @@ mod disk_usage;
 mod growth;
 pub mod hashes;
 pub mod published;
+pub mod released;
 mod retention;
 pub mod search;
 pub mod sink;
@@ -24,11 +26,11 @@ pub mod witnesses;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mintmark_consensus::Consensus;
 use mintmark_consensus::store::StoreError;
+use mintmark_events::forecast::LogLimits;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, LogGrowth};
 use mintmark_runtime::Host;
@@ -37,8 +39,10 @@ use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_state::{FORMAT_AUDIT_ERASURE, State};
 
+use self::archive::Archive;
 use self::disk_usage::LogDiskUsage;
 use self::hashes::{HashRecorder, HashStore};
+use self::released::ArchiveThrottle;
 use self::retention::RetentionJob;
 use self::search::{LEAVES_PER_SEGMENT, SearchIndex};
 use self::sink::coordinator::SinkCoordinator;
@@ -54,6 +58,8 @@ pub struct AuditLog {
     delivery_progress: DeliveryProgress,
     sink_problems: SinkProblems,
     room: LogDiskUsage,
+    archive: Archive,
+    archive_throttle: ArchiveThrottle,
 }
 
 impl AuditLog {
@@ -71,6 +77,7 @@ impl AuditLog {
     ) -> BoxFuture<'a, Result<Self, StoreError>> {
         Box::pin(async move {
             let hashes = HashStore::open_in(Arc::clone(&host.disk), folder).await?;
+            let hashes = hashes.with_released_tiles(Some(Arc::clone(&leaves)));
             let keeper = HashRecorder::new(Arc::clone(&leaves), hashes.clone());
             tasks.spawn("audit hashes", keeper.run(tasks.cancellation_token()));
             let (search, keeper) = SearchIndex::open_in(
@@ -87,6 +94,8 @@ impl AuditLog {
                 search,
                 delivery_progress: DeliveryProgress::default(),
                 sink_problems: SinkProblems::default(),
+                archive: Archive::default(),
+                archive_throttle: ArchiveThrottle::default(),
                 room: LogDiskUsage::new(Arc::clone(&host.disk), folder, leaves_folder),
             })
         })
@@ -131,7 +140,9 @@ impl AuditLog {
     /// Starts the task that replaces leaves lost on all servers with their hashes and reindexes them as lost.
     pub fn start_lost_leaf_replacement(&self, consensus: &Consensus, tasks: &Tasks) {
         let (consensus, ending) = (consensus.clone(), tasks.cancellation_token());
-        let (hashes, search) = (self.hashes.clone(), self.search.clone());
+        // Consensus keeps this handle, so it must not refer back to consensus.
+        let hashes = self.hashes.with_released_tiles(None);
+        let search = self.search.clone();
         let mut lost = consensus.watch_lost_leaves();
         tasks.spawn("lost audit leaves", async move {
             // Older releases would mistake a placeholder for the leaf's content.
@@ -181,12 +192,12 @@ impl AuditLog {
     pub fn measure_growth(
         &self,
         now: Timestamp,
-        retention: Option<Duration>,
+        limits: LogLimits,
     ) -> BoxFuture<'_, Option<AuditGrowth>> {
         Box::pin(async move {
             let (size, bytes) = (self.leaves.head().size, self.disk_bytes());
             let (now_ms, erased) = (now.unix_millis(), self.room.erased_leaves());
-            let measured = growth::measure(&self.search, size, bytes, now_ms, retention, erased);
+            let measured = growth::measure(&self.search, size, bytes, now_ms, limits, erased);
             measured.await.ok()
         })
     }

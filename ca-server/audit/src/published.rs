@@ -13,11 +13,13 @@ use mintmark_proto::mintmark::state::v1::Checkpoint;
 use mintmark_state::State;
 use mintmark_state::erased::is_erased;
 use mintmark_tlog::offline::OfflineProof;
-use mintmark_tlog::tile::{TileId, TileLevel, encode_bundle};
+use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel, encode_bundle};
 use thiserror::Error;
+use tokio::sync::SemaphorePermit;
 
 use super::AuditLog;
 use super::hashes::HashesError;
+use super::released::tiles_before;
 use super::tail::{CHUNK_BYTES_MAX, LeavesError, read_when_stored};
 
 /// How long a reader waits for the hashes of newly checkpointed leaves.
@@ -54,9 +56,35 @@ pub enum TileError {
     /// The tile's leaves have been erased.
     #[error("these audit events are past their retention period: only their hashes remain")]
     Erased,
+    #[error("too many requests for archived parts of the audit log; retry in a few seconds")]
+    Throttled,
+    /// The tile was released, and the archive does not provide it.
+    #[error(transparent)]
+    Released(LeavesError),
     /// The tile cannot be read.
     #[error("cannot read that part of the audit log")]
     Unreadable(#[source] HashesError),
+}
+
+impl From<HashesError> for TileError {
+    fn from(error: HashesError) -> Self {
+        match error {
+            HashesError::Leaves(error) => error.into(),
+            error => Self::Unreadable(error),
+        }
+    }
+}
+
+impl From<LeavesError> for TileError {
+    fn from(error: LeavesError) -> Self {
+        match error {
+            LeavesError::NotFetchedYet(_) => Self::NotRecorded,
+            LeavesError::Dropped { .. } | LeavesError::Archive(_) | LeavesError::NoArchive => {
+                Self::Released(error)
+            }
+            LeavesError::BeyondEnd { .. } | LeavesError::Store(_) => Self::Unreadable(error.into()),
+        }
+    }
 }
 
 impl PublishedLog {
@@ -76,6 +104,23 @@ impl PublishedLog {
     pub fn checkpoint(&self) -> Option<Checkpoint> {
         self.consensus
             .read(|state| state.published_checkpoint().cloned())
+    }
+
+    /// Admits an untrusted caller's read of a tile; bundles have level 0. Returns a permit to hold during the read, or
+    /// `None` if the tile is local.
+    ///
+    /// # Errors
+    /// If too many such reads are waiting for the archive.
+    pub async fn throttle(
+        &self,
+        level: u8,
+        number: u64,
+    ) -> Result<Option<SemaphorePermit<'_>>, TileError> {
+        if number >= tiles_before(self.audit.leaves.first_local(), level) {
+            return Ok(None);
+        }
+        let permit = self.audit.archive_throttle.admit().await;
+        permit.ok_or(TileError::Throttled).map(Some)
     }
 
     /// Returns a hash tile or an entry bundle.
@@ -98,14 +143,10 @@ impl PublishedLog {
                     let recorded =
                         tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(end)).await;
                     recorded.map_err(|_| TileError::NotRecorded)?;
-                    let read = hashes.tile(level, id.index, id.width).await;
-                    read.map_err(|error| TileError::Unreadable(error.into()))
+                    Ok(hashes.tile(level, id.index, id.width).await?)
                 }
                 TileLevel::Entries => {
-                    let leaves = self.leaves(first, end).await.map_err(|error| match error {
-                        LeavesError::NotFetchedYet(_) => TileError::NotRecorded,
-                        error => TileError::Unreadable(error.into()),
-                    })?;
+                    let leaves = self.leaves(first, end).await?;
                     if client == LogClient::ThirdParty && leaves.iter().any(|leaf| is_erased(leaf))
                     {
                         return Err(TileError::Erased);
@@ -131,9 +172,10 @@ impl PublishedLog {
             let signed = signed.ok_or(TileError::NotCheckpointed {
                 checkpoint_size: index,
             })?;
-            let unreadable = |error: LeavesError| TileError::Unreadable(error.into());
+            // An agent can request any index, and is refused only after the leaf has been read.
+            let _permit = self.throttle(0, index / TILE_WIDTH).await?;
             let leaf = self.leaves(index, index.saturating_add(1)).await;
-            let leaf = leaf.map_err(unreadable)?.pop().unwrap_or_default();
+            let leaf = leaf?.pop().unwrap_or_default();
             let hashes = self.audit.hashes();
             let recorded =
                 tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(signed.size)).await;
@@ -142,7 +184,7 @@ impl PublishedLog {
             Ok(OfflineProof {
                 extra: leaf.to_vec(),
                 index,
-                hashes: inclusion.map_err(TileError::Unreadable)?.hashes,
+                hashes: inclusion?.hashes,
                 checkpoint: signed.note,
             })
         })

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use mintmark_consensus::Consensus;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::state::v1::Settings;
+use mintmark_records::leaf::ACTION_AUDIT_DROP;
 use mintmark_runtime::disk::{Disk, MODE_SECRET};
 use mintmark_runtime::task::periodic::PeriodicSchedule;
 use mintmark_state::DECISION_DENIED;
@@ -201,6 +202,7 @@ impl RetentionJob {
     ) -> Result<ErasureResult, RetentionError> {
         let mut progress = self.progress();
         let start = progress.next.get(&class).copied().unwrap_or_default();
+        let start = start.max(self.leaves.first_local());
         let size = self.leaves.head().size;
         let end = self.search.first_leaf_since(over, size).await?;
         let is_waiting = start.max(needed) < end;
@@ -215,7 +217,8 @@ impl RetentionJob {
             let left = (next..).zip(&read).filter_map(|(index, stored)| {
                 let leaf = Leaf::decode(&**stored).ok()?;
                 let is_over = RetentionClass::from_leaf(&leaf) == class && leaf.time_ms < over;
-                is_over
+                // Verifiers accept a log without its first events only if it records the drop.
+                (is_over && leaf.action != ACTION_AUDIT_DROP)
                     .then(|| erase_leaf_content(stored))?
                     .map(|left| (index, Bytes::from(left)))
             });

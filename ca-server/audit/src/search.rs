@@ -4,23 +4,25 @@
 //! a few postings per segment, and then only the candidate leaves.
 //!
 //! The index is derived solely from the leaves, never blocks writers, and is rebuilt if it is lost. A search either
-//! covers every leaf that was in the log when the search started, or fails.
+//! covers every leaf that was available when the search started, or fails. Leaves that are not indexed, such as those
+//! in the archive, are scanned.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::path::Path;
-use std::pin::pin;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_stream::try_stream;
-use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use futures_util::future::join_all;
+use futures_util::{Stream, TryStreamExt as _, stream};
 use mintmark_consensus::store::StoreError;
 use mintmark_events::query::LeafQuery;
 use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_runtime::disk::Disk;
 use mintmark_state::erased::stored_hash;
+use mintmark_tlog::tile::TILE_WIDTH;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use thiserror::Error;
@@ -32,14 +34,17 @@ use self::index_file::{IndexFile, LastIndexedLeaf};
 pub use self::issuances::IssuanceSample;
 use self::segment::{LeafOffset, OpenSegment, SegmentSummary};
 use self::terms::{SearchTerm, query_terms, scope_terms};
+pub use self::window::remove_index_if_disk_is_full;
 use super::tail::{
     CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, read_when_stored,
 };
 
+mod bounds;
 mod index_file;
 mod issuances;
 mod segment;
 mod terms;
+mod window;
 
 /// Number of leaves per segment, chosen so that an offset fits in two bytes.
 pub const LEAVES_PER_SEGMENT: u32 = 1 << 16;
@@ -58,6 +63,8 @@ const GAP_MAX: u64 = 16;
 const SPARSE_CANDIDATE_RATIO: u32 = 1024;
 /// Maximum number of concurrent reads per query.
 const READS_MAX: usize = 4;
+/// The same limit for the archive, which has a much higher latency.
+const ARCHIVE_READS_MAX: usize = 16;
 
 /// The error for an operation that is interrupted by shutdown.
 const INTERRUPTED: StoreError = StoreError::Interrupted { file: SEARCH_FILE };
@@ -97,20 +104,32 @@ pub struct SearchIndex {
     disk: Arc<dyn Disk>,
     leaves_per_segment: u32,
     shared: Arc<Mutex<IndexedLeaves>>,
+    /// The size of the log up to which searches can run.
     size: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 struct IndexedLeaves {
     shelf: IndexFile,
+    /// The first indexed leaf, and the number of its segment.
+    first_leaf: u64,
+    first_segment: u64,
+    /// One for each full segment, starting with `first_segment`.
     summaries: Vec<SegmentSummary>,
     open: OpenSegment,
 }
 
 impl IndexedLeaves {
+    fn open_segment_number(&self) -> u64 {
+        self.first_segment
+            .saturating_add(self.summaries.len() as u64)
+    }
+
     /// Returns the range of indexed leaves that are not in a full segment yet.
     fn open_leaves(&self, leaves_per_segment: u64) -> Range<u64> {
-        let start = (self.summaries.len() as u64).saturating_mul(leaves_per_segment);
+        let start = self
+            .open_segment_number()
+            .saturating_mul(leaves_per_segment);
         start..start.saturating_add(self.open.leaf_count().into())
     }
 }
@@ -126,8 +145,8 @@ impl SearchIndex {
         folder: &Path,
         leaves_per_segment: u32,
     ) -> Result<(Self, IndexUpdater), StoreError> {
-        let (opening, folder) = (Arc::clone(&disk), folder.to_owned());
-        let opened = disk.run(move || IndexFile::open(opening, &folder)).await;
+        let (opening, path) = (Arc::clone(&disk), folder.to_owned());
+        let opened = disk.run(move || IndexFile::open(opening, &path)).await;
         let (shelf, summaries, mark) = opened.map_err(|_| INTERRUPTED)?;
         let index = Self {
             leaves,
@@ -135,6 +154,8 @@ impl SearchIndex {
             leaves_per_segment,
             shared: Arc::new(Mutex::new(IndexedLeaves {
                 shelf,
+                first_leaf: mark.map_or(0, |mark| mark.first_leaf),
+                first_segment: mark.map_or(0, LastIndexedLeaf::first_segment),
                 summaries,
                 open: OpenSegment::default(),
             })),
@@ -143,6 +164,8 @@ impl SearchIndex {
         };
         let keeper = IndexUpdater {
             index: index.clone(),
+            folder: folder.to_owned(),
+            margin_bytes: window::WRITE_MARGIN_BYTES,
             last_indexed_leaf: mark,
         };
         Ok((index, keeper))
@@ -154,52 +177,119 @@ impl SearchIndex {
         query: LeafQuery,
         from_end: bool,
     ) -> impl Stream<Item = Result<FoundLeaf, SearchError>> + Send + use<> {
-        self.find_within(&PermittedScopes::everywhere(), query, from_end)
+        let batches = self.find_within(&PermittedScopes::everywhere(), query, from_end);
+        batches
+            .map_ok(|batch| stream::iter(batch.into_iter().map(Ok)))
+            .try_flatten()
     }
 
     /// Like [`Self::find`], but avoids reading the events of other scopes. This only saves work: the results can include
     /// such events, so the caller must still check that each one is visible.
+    ///
+    /// Results arrive in batches, which may be empty. No read is in progress between batches, so a slow client cannot
+    /// stall archive requests that other readers share.
     pub fn find_within(
         &self,
         scopes: &PermittedScopes,
         query: LeafQuery,
         from_end: bool,
-    ) -> impl Stream<Item = Result<FoundLeaf, SearchError>> + Send + use<> {
+    ) -> impl Stream<Item = Result<Vec<FoundLeaf>, SearchError>> + Send + use<> {
         let index = self.clone();
         // Whether an agent is visible depends on its current node names, which the index does not know.
         let visible = scope_terms(scopes).map(|terms| [terms, vec![SearchTerm::nodes()]].concat());
         try_stream! {
             let size = index.caught_up().await?;
-            let terms = query_terms(&query);
-            let bounds = index.bounds(&query, size).await?;
-            let segments = index.segments(&bounds);
-            let count = segments.end.saturating_sub(segments.start);
-            for step in 0..count {
-                let number = match from_end {
-                    true => segments.end.saturating_sub(step).saturating_sub(1),
-                    false => segments.start.saturating_add(step),
-                };
-                if !index.may_hold(number, &query) {
-                    continue;
-                }
-                let mut candidates = index.candidates(number, &terms, &bounds).await?;
-                index.retain_in_scope(number, visible.as_deref(), &mut candidates).await?;
-                let mut runs = runs(candidates);
+            let mut left = index.bounds(&query, size).await?;
+            while !left.is_empty() {
+                let part = index.take_part(&mut left, from_end);
+                let mut runs = index.plan(&part, &query, visible.as_deref()).await?;
                 if from_end {
                     runs.reverse();
                 }
-                let reads = stream::iter(runs).map(|run| index.fitting(run, &query));
-                let mut reads = pin!(reads.buffered(READS_MAX));
-                while let Some(mut found) = reads.try_next().await? {
-                    if from_end {
-                        found.reverse();
+                let is_archived = part.start < index.first_local();
+                for batch in runs.chunks(if is_archived { ARCHIVE_READS_MAX } else { READS_MAX }) {
+                    let mut reads = Vec::new();
+                    for run in batch {
+                        reads.push(index.fitting(run.clone(), &query));
                     }
-                    for one in found {
-                        yield one;
+                    let mut results = Vec::new();
+                    for found in join_all(reads).await {
+                        // The results before a failure may be all that the caller needs.
+                        if found.is_err() {
+                            yield std::mem::take(&mut results);
+                        }
+                        let mut found = found?;
+                        if from_end {
+                            found.reverse();
+                        }
+                        results.extend(found);
                     }
+                    yield results;
                 }
             }
         }
+    }
+
+    /// Returns the first leaf that servers have not released.
+    #[must_use]
+    pub fn first_local(&self) -> u64 {
+        self.leaves.first_local()
+    }
+
+    /// Returns the range of indexed leaves.
+    fn covered(&self) -> Range<u64> {
+        let indexed = self.indexed();
+        indexed.first_leaf..indexed.open_leaves(self.leaves_per_segment.into()).end
+    }
+
+    /// Splits off one end of a non-empty range, up to the nearest boundary of a segment, the index or the archive.
+    fn take_part(&self, left: &mut Range<u64>, from_end: bool) -> Range<u64> {
+        let width = u64::from(self.leaves_per_segment.max(1));
+        let cuts = [
+            (left.start / width).saturating_add(1).saturating_mul(width),
+            left.end.saturating_sub(1) / width * width,
+            self.covered().start,
+            self.covered().end,
+            self.first_local(),
+        ];
+        let Range { start, end } = *left;
+        let cuts = cuts.into_iter().filter(|cut| start < *cut && *cut < end);
+        if from_end {
+            left.end = cuts.max().unwrap_or(start);
+            left.end..end
+        } else {
+            left.start = cuts.min().unwrap_or(end);
+            start..left.start
+        }
+    }
+
+    /// Returns the leaves to read in a part of one segment: the candidates if it is indexed, and otherwise all of them.
+    async fn plan(
+        &self,
+        part: &Range<u64>,
+        query: &LeafQuery,
+        visible: Option<&[SearchTerm]>,
+    ) -> Result<Vec<CandidateRun>, SearchError> {
+        let is_indexed = || {
+            let covered = self.covered();
+            covered.start <= part.start && part.end <= covered.end
+        };
+        if is_indexed() {
+            let number = self.segments(part).start;
+            let mut candidates = Vec::new();
+            if self.may_hold(number, query) {
+                candidates = self.candidates(number, &query_terms(query), part).await?;
+                self.retain_in_scope(number, visible, &mut candidates)
+                    .await?;
+            }
+            // If the segment was released during the lookup, candidates may be missing.
+            if is_indexed() {
+                return Ok(runs(candidates));
+            }
+        }
+        let leaves: Vec<u64> = part.clone().collect();
+        let bundles = leaves.chunk_by(|one, next| one / TILE_WIDTH == next / TILE_WIDTH);
+        Ok(bundles.flat_map(|bundle| runs(bundle.to_vec())).collect())
     }
 
     /// Waits until the index covers the log's current size.
@@ -225,52 +315,10 @@ impl SearchIndex {
         }
     }
 
-    /// Converts the query's time range to a range of indexes. Leaves are ordered by time.
-    async fn bounds(&self, query: &LeafQuery, size: u64) -> Result<Range<u64>, SearchError> {
-        let start = self.first_leaf_since(query.since_ms(), size).await?;
-        let end = self.first_leaf_since(query.until_ms(), size).await?;
-        Ok(start..end.max(start))
-    }
-
-    /// Returns the index of the first leaf at or after `time_ms`, or `size` if there is none.
-    pub(super) async fn first_leaf_since(
-        &self,
-        time_ms: i64,
-        size: u64,
-    ) -> Result<u64, SearchError> {
-        if time_ms == i64::MIN {
-            return Ok(0);
-        }
-        if time_ms == i64::MAX {
-            return Ok(size);
-        }
-        let leaves_per_segment = u64::from(self.leaves_per_segment);
-        let (mut low, mut high) = {
-            let indexed = self.indexed();
-            // A segment without any timestamp is treated as older.
-            let older = indexed
-                .summaries
-                .partition_point(|one| one.last_leaf_time_ms < time_ms);
-            let start = leaves_per_segment.saturating_mul(older as u64);
-            (start, start.saturating_add(leaves_per_segment).min(size))
-        };
-        while low < high {
-            let middle = low.midpoint(high);
-            let next = middle.saturating_add(1);
-            let read = read_when_stored(&*self.leaves, middle, next, CHUNK_BYTES_MAX).await?;
-            let leaf = read.first().and_then(|bytes| Leaf::decode(&**bytes).ok());
-            match leaf.is_some_and(|leaf| leaf.time_ms >= time_ms) {
-                true => high = middle,
-                false => low = next,
-            }
-        }
-        Ok(low)
-    }
-
     /// Returns false if a segment's summary rules out any match.
     fn may_hold(&self, number: u64, query: &LeafQuery) -> bool {
         let indexed = self.indexed();
-        let stored = usize::try_from(number).ok();
+        let stored = usize::try_from(number.saturating_sub(indexed.first_segment)).ok();
         let stored = stored.and_then(|number| indexed.summaries.get(number).copied());
         let summary = stored.unwrap_or_else(|| indexed.open.summary());
         query
@@ -347,7 +395,10 @@ impl SearchIndex {
     async fn with(&self, number: u64, term: SearchTerm) -> Result<Vec<LeafOffset>, StoreError> {
         let shelf = {
             let indexed = self.indexed();
-            if number >= indexed.summaries.len() as u64 {
+            if number < indexed.first_segment {
+                return Ok(Vec::new());
+            }
+            if number >= indexed.open_segment_number() {
                 return Ok(indexed.open.leaves_with_term(term));
             }
             indexed.shelf.clone()
@@ -396,12 +447,17 @@ impl SearchIndex {
         for number in self.segments(&erased) {
             let first = number.saturating_mul(self.leaves_per_segment.into());
             let end = first.saturating_add(self.leaves_per_segment.into());
-            let is_full = number < self.indexed().summaries.len() as u64;
+            let is_full = number < self.indexed().open_segment_number();
             if !is_full || end > erased.end {
                 return Ok(first.max(erased.start));
             }
-            let mut segment = OpenSegment::default();
-            let mut next = first;
+            let mut next = first
+                .max(self.covered().start)
+                .max(self.leaves.first_available());
+            if end <= next.max(self.first_local()) {
+                continue;
+            }
+            let mut segment = OpenSegment::starting_at(next - first);
             while next < end {
                 let read = read_when_stored(&*self.leaves, next, end, CHUNK_BYTES_MAX).await?;
                 next = next.saturating_add(read.len() as u64);
@@ -428,7 +484,8 @@ impl SearchIndex {
         loop {
             self.reindex_erased(whole.clone()).await?;
             let open = self.indexed().open_leaves(leaves_per_segment);
-            let (mut next, end) = (leaves.start.max(open.start), leaves.end.min(open.end));
+            let mut next = leaves.start.max(open.start).max(self.first_local());
+            let end = leaves.end.min(open.end);
             let first = next.saturating_sub(open.start);
             let mut read = Vec::new();
             while next < end {
@@ -483,6 +540,8 @@ fn runs(candidates: Vec<u64>) -> Vec<CandidateRun> {
 #[derive(Debug)]
 pub struct IndexUpdater {
     index: SearchIndex,
+    folder: PathBuf,
+    margin_bytes: u64,
     last_indexed_leaf: Option<LastIndexedLeaf>,
 }
 
@@ -547,7 +606,8 @@ impl IndexUpdater {
         }
         let size = self.index.leaves.head().size;
         loop {
-            let start = *self.index.size.borrow();
+            self.follow_window().await?;
+            let start = self.index.covered().end;
             if start >= size {
                 return Ok(start);
             }
@@ -558,19 +618,32 @@ impl IndexUpdater {
             let end = size
                 .min(start.saturating_add(CHUNK_LEAVES_MAX))
                 .min(segment_end);
-            let read = read_when_stored(&*self.index.leaves, start, end, CHUNK_BYTES_MAX).await?;
-            self.take_in(start, &read).await?;
+            // The index must not fill the disk. Until there is room, searches scan the remaining leaves.
+            if end == segment_end && self.lacks_space_for(size - start) {
+                self.index.size.send_replace(size);
+                return Ok(size);
+            }
+            let read = read_when_stored(&*self.index.leaves, start, end, CHUNK_BYTES_MAX).await;
+            // A read that was overtaken by a release is no longer needed, and may have failed.
+            if start >= self.index.first_local() {
+                self.take_in(start, &read?).await?;
+            }
         }
     }
 
     /// Loads the index file's contents, or discards them if they belong to another log or use a different segment size.
     async fn check(&self, last_indexed_leaf: LastIndexedLeaf) -> Result<(), SearchError> {
-        let segments = self.index.indexed().summaries.len() as u64;
+        let segments = self.index.indexed().open_segment_number();
         let known = segments.saturating_mul(last_indexed_leaf.leaves_per_segment.into());
         let last = known.saturating_sub(1);
         // A restarted server is behind until it has replayed its log.
         let replayed =
             tokio::time::timeout(REPLAY_WAIT_MAX, self.index.leaves.wait_for_growth(last)).await;
+        let first_local = self.index.first_local();
+        // The whole file is obsolete, and its last leaf may no longer be readable.
+        if last < first_local {
+            return self.restart_at(first_local).await;
+        }
         let is_ours = last_indexed_leaf.leaves_per_segment == self.index.leaves_per_segment
             && replayed.is_ok()
             && {
@@ -584,10 +657,7 @@ impl IndexUpdater {
             return Ok(());
         }
         tracing::info!("the search index belongs to a different audit log; rebuilding it");
-        let mut indexed = self.index.indexed();
-        indexed.shelf.remove_all();
-        indexed.summaries.clear();
-        Ok(())
+        self.restart_at(first_local).await
     }
 
     async fn take_in(&self, start: u64, leaves: &[bytes::Bytes]) -> Result<(), SearchError> {
@@ -602,7 +672,11 @@ impl IndexUpdater {
                 // leaves are appended again.
                 let mut segment = indexed.open.clone();
                 segment.append_leaves(leaves);
-                Some((indexed.shelf.clone(), indexed.summaries.len(), segment))
+                Some((
+                    indexed.shelf.clone(),
+                    indexed.open_segment_number(),
+                    segment,
+                ))
             }
         };
         let Some((mut shelf, number, segment)) = full else {
@@ -613,6 +687,7 @@ impl IndexUpdater {
         };
         let summary = segment.summary();
         let mark = LastIndexedLeaf {
+            first_leaf: self.index.covered().start,
             leaves_per_segment: self.index.leaves_per_segment,
             leaf_hash: leaves
                 .last()
@@ -620,7 +695,7 @@ impl IndexUpdater {
                 .unwrap_or_default(),
         };
         let put = move || {
-            shelf.write_segment(number as u64, segment, mark)?;
+            shelf.write_segment(number, segment, mark)?;
             Ok(shelf)
         };
         let put = self.index.disk.run(put).await;

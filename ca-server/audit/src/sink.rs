@@ -7,6 +7,8 @@
 //!
 //! A failing sink is retried indefinitely with backoff, and its lag is exposed as a metric. If the servers of a cluster
 //! share a sink, only one of them delivers to it.
+//!
+//! A new sink starts with the first local leaf. A sink whose position has been released continues from the archive.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -272,8 +274,12 @@ impl DeliveryProgress {
 
     /// Adds a sink.
     pub fn track_sink(&self, task: &SinkTask) {
-        let mut sinks = self.0.lock();
-        sinks.push(Arc::clone(&task.next));
+        self.track(&task.next);
+    }
+
+    /// Adds a consumer that needs the leaves from `next` on.
+    pub(crate) fn track(&self, next: &Arc<AtomicU64>) {
+        self.0.lock().push(Arc::clone(next));
     }
 }
 
@@ -435,6 +441,7 @@ impl SinkTask {
             if self.leaves.origin().is_some_and(|now| now != origin) {
                 return Ok(SinkPause::NewEpoch);
             }
+            next = self.skip_released(next);
             if let Some(relay) = self.sink_coordinator.clone() {
                 next = self.note(&*relay, next, &origin).await?;
                 // Only the sender reports failures, so clear any failure recorded on this server.
@@ -474,6 +481,25 @@ impl SinkTask {
         }
     }
 
+    /// Returns the position from which a sink at `next` continues.
+    fn skip_released(&mut self, next: u64) -> u64 {
+        // Exporting the archive to each new sink or server would block releases until it was finished.
+        let first = match next {
+            0 => self.leaves.first_local(),
+            _ => self.leaves.first_available(),
+        };
+        if next >= first {
+            return next;
+        }
+        tracing::warn!(
+            sink = self.sink.name(),
+            skipped = ?(next..first),
+            "an audit sink skips events that servers no longer keep; `mintmark audit list` exports archived events"
+        );
+        self.reached(first);
+        first
+    }
+
     /// Delivers a batch starting at leaf `next`, and returns the index of the first leaf after the batch.
     async fn deliver(&mut self, next: u64, size: u64) -> Result<u64, SinkError> {
         let leaves = self.read(next, size).await?;
@@ -510,7 +536,9 @@ impl SinkTask {
         if heard <= self.reached(next) {
             return Ok(next);
         }
-        if let Some(last) = self.read(heard.saturating_sub(1), heard).await?.pop() {
+        if heard > self.leaves.first_local()
+            && let Some(last) = self.read(heard.saturating_sub(1), heard).await?.pop()
+        {
             self.sink.skip((&last.document).into()).await?;
         }
         let next = next.max(heard);
@@ -563,6 +591,8 @@ impl SinkTask {
     /// Returns true if this log contains the sink's last leaf, and therefore all earlier ones.
     async fn has_last(&self, resumption: &SinkPosition) -> Result<bool, SinkError> {
         match &resumption.last {
+            // An idle or filtered sink must not depend on the archive to resume.
+            Some(last) if last.index < self.leaves.first_local() => Ok(true),
             Some(last) if last.index < self.leaves.head().size => {
                 let leaves = self.read(last.index, last.index.saturating_add(1)).await?;
                 let mut leaves = leaves.iter();
@@ -589,6 +619,7 @@ impl SinkTask {
         let lag = self.leaves.head().size.saturating_sub(next);
         let lag = lag.saturating_sub(self.has_after);
         self.lag.set(i64::try_from(lag).unwrap_or(i64::MAX));
+        let next = next.max(self.leaves.first_local());
         if lag == 0 {
             self.first_missing.set(0);
         } else if let Ok(leaves) = self.read(next, next.saturating_add(1)).await

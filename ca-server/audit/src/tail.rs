@@ -12,8 +12,11 @@ use async_stream::try_stream;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::Stream;
+use mintmark_archive::ArchiveError;
+use mintmark_proto::mintmark::state::v1::AuditStorage;
 use mintmark_state::erased::stored_hash;
 use mintmark_tlog::Hash;
+use mintmark_tlog::prefix::TreePrefix;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 
@@ -44,6 +47,13 @@ pub enum LeavesError {
     },
     #[error("cannot read audit events")]
     Store(#[source] Box<dyn Error + Send + Sync>),
+    #[error("audit events before {first_available} were dropped without being archived")]
+    Dropped { first_available: u64 },
+    #[error("cannot read the audit archive")]
+    Archive(#[source] ArchiveError),
+    /// The leaves were released, and this reader has no archive.
+    #[error("these audit events are no longer stored on this server")]
+    NoArchive,
 }
 
 /// A source of committed leaves.
@@ -59,11 +69,33 @@ pub trait CommittedLeaves: Send + Sync + Debug {
     async fn wait_for_growth(&self, size: u64);
 
     /// Reads the non-empty range `start..end`, stopping early at `bytes_max`. Returns at least one leaf.
+    ///
+    /// Leaves before [`Self::first_local`] are read from the archive, which background jobs must avoid.
     async fn read(&self, start: u64, end: u64, bytes_max: usize)
     -> Result<Vec<Bytes>, LeavesError>;
 
     /// Overwrites leaves with their erased forms.
     async fn replace(&self, leaves: Vec<(u64, Bytes)>) -> Result<(), LeavesError>;
+
+    /// Returns the first leaf that servers have not released.
+    fn first_local(&self) -> u64 {
+        0
+    }
+
+    /// Returns the first leaf that has not been dropped.
+    fn first_available(&self) -> u64 {
+        0
+    }
+
+    /// Returns where the released leaves are stored, and the prefix of the tree that authenticates them.
+    fn storage(&self) -> (AuditStorage, TreePrefix) {
+        Default::default()
+    }
+
+    /// Reads and verifies a full hash tile that covers only released leaves.
+    async fn read_released_tile(&self, _level: u8, _number: u64) -> Result<Vec<Hash>, LeavesError> {
+        Err(LeavesError::NoArchive)
+    }
 
     /// Whether files may be written in a layout that releases before format 6 cannot read.
     fn has_compact_layout(&self) -> bool {
@@ -102,7 +134,7 @@ pub async fn read_when_stored(
 /// Leaf hashes recorded at append time and stored separately from the leaves.
 #[async_trait]
 pub trait RecordedHashes: Send + Sync + Debug {
-    /// Returns the hashes in `start..end`. The result is shorter if some hashes have not been recorded yet.
+    /// Returns the hashes in `start..end`. The result is shorter if some hashes are released or not recorded yet.
     async fn leaf_hashes(&self, start: u64, end: u64) -> Result<Vec<Hash>, LeavesError>;
 }
 
@@ -163,9 +195,10 @@ impl LogReader {
         request: TailRequest,
         shutdown: CancellationToken,
     ) -> Result<impl Stream<Item = Result<LeafChunk, TailError>> + Send + use<>, TailError> {
+        let first_available = self.leaves.first_available();
         let size = self.leaves.head().size;
         let start = if request.from_end {
-            size.saturating_sub(request.start)
+            size.saturating_sub(request.start).max(first_available)
         } else {
             request.start
         };
@@ -215,6 +248,7 @@ impl LogReader {
         };
         leaf_hashes.truncate(leaves.len());
         // Leaves that were just appended have no recorded hash yet, and cannot have been altered.
+        // Released leaves were verified when they were read from the archive.
         let unrecorded = leaves.iter().skip(leaf_hashes.len());
         let unrecorded: Vec<Hash> = unrecorded.map(|leaf| stored_hash(leaf)).collect();
         leaf_hashes.extend(unrecorded);

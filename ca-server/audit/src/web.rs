@@ -2,7 +2,7 @@
 //! `/audit/LOG/tile/…`, where LOG is the last segment of the origin.
 //!
 //! Leaves contain identities, so they are served only if `listen.audit_tiles` allows it. Requests for invalid paths do
-//! not access the disk, and concurrent reads are limited across all clients.
+//! not access the disk, and concurrent reads are limited across all clients, as is the rate of archive reads.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::{HeaderName, StatusCode, Uri, header};
 use mintmark_runtime::caller_log::CallerLogLimiter;
-use mintmark_tlog::tile::{TileId, TileLevel};
+use mintmark_tlog::tile::{TILE_HEIGHT, TileId, TileLevel};
 use thiserror::Error;
 use tokio::sync::Semaphore;
 
 use super::published::{LogClient, PublishedLog, TileError};
+use super::tail::LeavesError;
 
 /// Maximum number of concurrent tile reads. Each read briefly occupies a thread that is shared with the log's own I/O.
 const READS_MAX: usize = 8;
@@ -122,8 +123,12 @@ async fn show(State(web): State<Arc<WebLog>>, uri: Uri) -> Result<Response, WebL
             if id.level == TileLevel::Entries && web.served_tiles != ServedTiles::Everything {
                 return Err(WebLogError::Leaves);
             }
-            // The semaphore is never closed.
-            let _place = web.reads.acquire().await;
+            let (height, ..) = id.node_range();
+            // Archive reads have their own limit, so that a slow archive does not delay local tiles.
+            let _place = match web.log.throttle(height / TILE_HEIGHT, id.index).await? {
+                None => web.reads.acquire().await.ok(),
+                permit => permit,
+            };
             let tile = web.log.tile(id, LogClient::ThirdParty).await;
             if let Err(TileError::Unreadable(error)) = &tile
                 && web.lines.may_log_deduplicated("", "unreadable")
@@ -193,8 +198,11 @@ impl IntoResponse for WebLogError {
             }
             Self::Ended(_) => StatusCode::GONE,
             Self::Leaves => StatusCode::FORBIDDEN,
-            Self::Tile(TileError::Erased) => StatusCode::GONE,
-            Self::NoCheckpoint | Self::Tile(TileError::NotRecorded) => {
+            Self::Tile(TileError::Erased | TileError::Released(LeavesError::Dropped { .. })) => {
+                StatusCode::GONE
+            }
+            Self::Tile(TileError::Throttled) => StatusCode::TOO_MANY_REQUESTS,
+            Self::NoCheckpoint | Self::Tile(TileError::NotRecorded | TileError::Released(_)) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Tile(TileError::Unreadable(_)) => StatusCode::INTERNAL_SERVER_ERROR,
@@ -208,6 +216,24 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
     use super::*;
+
+    #[test]
+    fn a_dropped_tile_is_gone_and_an_archive_failure_is_temporary() {
+        let status = |error: LeavesError| {
+            let error = TileError::from(crate::hashes::HashesError::from(error));
+            WebLogError::from(error).into_response().status()
+        };
+        assert_eq!(
+            status(LeavesError::Dropped {
+                first_available: 256
+            }),
+            StatusCode::GONE
+        );
+        assert_eq!(
+            status(LeavesError::NoArchive),
+            StatusCode::SERVICE_UNAVAILABLE
+        );
+    }
 
     #[test]
     fn a_resource_has_one_path() {

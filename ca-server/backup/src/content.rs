@@ -1,7 +1,7 @@
 //! Reads the framed plaintext of a backup, which `mintmark_signer::backup` writes.
 //!
 //! Reading verifies the trust-domain key's signature over the contents, and checks the leaves against the state's audit
-//! root. The length of a frame is checked before the frame is read.
+//! root. Released leaves are represented by their frontier. The length of a frame is checked before the frame is read.
 
 use std::io::{self, Read};
 
@@ -78,10 +78,15 @@ pub async fn read_backup<E: From<BackupContentError>>(
         return Err(BackupContentError::Malformed("its header is missing").into());
     };
     let mut state = Vec::new();
-    let mut tree = Frontier::new();
+    let (mut tree, mut released) = (Frontier::new(), 0);
     let seal = loop {
         match frames.next()? {
-            Part::State(piece) if tree.size() == 0 => {
+            Part::ReleasedFrontier(frontier) if tree.size() == 0 => {
+                tree = Frontier::decode(&frontier)
+                    .map_err(|_| BackupContentError::Malformed("its audit frontier is invalid"))?;
+                released = tree.size();
+            }
+            Part::State(piece) if tree.size() == released => {
                 state.extend(piece);
                 if state.len() as u64 > head.state_length {
                     return Err(BackupContentError::Malformed("its state is too large").into());
@@ -101,7 +106,7 @@ pub async fn read_backup<E: From<BackupContentError>>(
     frames.end()?;
     let state = State::decode(&state).map_err(BackupContentError::from)?;
     let fits = state.audit_size() == tree.size() && state.audit_root() == tree.root();
-    if !fits || tree.size() != head.audit_size {
+    if !fits || tree.size() != head.audit_size || released != state.audit_storage().released {
         return Err(BackupContentError::Malformed("its audit log does not match its state").into());
     }
     Ok(VerifiedBackup { head, state, pin })

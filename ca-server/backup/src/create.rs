@@ -1,11 +1,13 @@
 //! Creates a backup of a running cluster, as a stream for an RPC or for `schedule`.
 //!
-//! A backup contains a consistent snapshot of the state and exactly the audit leaves that the snapshot covers. The
-//! recipients are recorded in the audit log before any data leaves this server. Commands are blocked only while the
-//! state is being encoded.
+//! A backup contains a consistent snapshot of the state and exactly the unreleased audit leaves that the snapshot
+//! covers. The recipients are recorded in the audit log before any data leaves this server. Commands are blocked only
+//! while the state is being encoded.
+
+use std::time::Duration;
 
 use mintmark_audit::committed::CommittedLog;
-use mintmark_audit::tail::{LeavesError, read_when_stored};
+use mintmark_audit::tail::{CommittedLeaves as _, LeavesError, read_when_stored};
 use mintmark_consensus::Consensus;
 use mintmark_proto::mintmark::raft::v1::{Actor, NoteBackup, Refusal, command};
 use mintmark_runtime::error_text::describe_with_causes;
@@ -25,6 +27,8 @@ const LEAVES_BYTES: usize = 256 * 1024;
 const LEAF_BYTES: u64 = 350;
 /// Maximum number of chunks queued for a slow reader.
 const QUEUED_CHUNKS_MAX: usize = 4;
+/// A running backup keeps released audit leaves on disk, so a stalled reader must not hold it open.
+const READER_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// An error creating a backup.
 #[derive(Debug, Error)]
@@ -48,7 +52,7 @@ pub enum CreateBackupError {
     #[error(transparent)]
     Write(BackupError),
     /// The reader of the chunks stopped early.
-    #[error("the backup was cancelled by the client")]
+    #[error("the client cancelled the backup, or stopped reading it")]
     Cancelled,
 }
 
@@ -161,9 +165,11 @@ impl BackupSource {
         recipients: &[AgeRecipient],
         sender: &ChunkSender,
     ) -> Result<(), CreateBackupError> {
+        let hold = self.consensus.hold_leaves();
         let mut writer = self.keys.begin(encryptor(recipients)?)?;
-        let size = writer.audit_size();
-        let leaf_bytes = size.saturating_mul(LEAF_BYTES);
+        let range = writer.audit_range();
+        let (mut next, size) = (range.start, range.end);
+        let leaf_bytes = size.saturating_sub(next).saturating_mul(LEAF_BYTES);
         let mut progress = Progress {
             sender,
             bytes_done: 0,
@@ -173,9 +179,15 @@ impl BackupSource {
             progress.send(data, state_bytes).await?;
         }
         let log = CommittedLog::new(self.consensus.clone());
-        let mut next = 0;
         while next < size {
-            let leaves = read_when_stored(&log, next, size, LEAVES_BYTES).await?;
+            let leaves = match read_when_stored(&log, next, size, LEAVES_BYTES).await {
+                // The cluster has released these leaves since the snapshot.
+                Err(_) if next < log.first_local() => {
+                    let held = hold.read(next, size, LEAVES_BYTES).await;
+                    held.map_err(|error| LeavesError::Store(error.into()))?
+                }
+                read => read?,
+            };
             let count = leaves.len() as u64;
             let data = writer.push_leaves(next, leaves.into_iter().map(Into::into).collect())?;
             progress
@@ -214,7 +226,7 @@ impl Progress<'_> {
             bytes_done: self.bytes_done,
             bytes_total: self.bytes_total,
         };
-        let sent = self.sender.send(Ok(chunk)).await;
+        let sent = self.sender.send_timeout(Ok(chunk), READER_TIMEOUT).await;
         sent.map_err(|_| CreateBackupError::Cancelled)
     }
 }

@@ -3,6 +3,7 @@
 //! If a copy of the audit log shows that access was revoked after the backup was taken, the access is revoked again
 //! before the new server starts. `mintmark_state` defines what changes in a new epoch.
 
+pub mod archive;
 pub mod denials;
 mod error;
 mod examine;

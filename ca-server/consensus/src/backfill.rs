@@ -11,7 +11,6 @@ use bytes::Bytes;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_state::erased::{is_lost_leaf_placeholder, stored_hash};
-use mintmark_tlog::Frontier;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -52,6 +51,8 @@ enum BackfillError {
     OtherLeaves,
     #[error("no member is available")]
     NoMember,
+    #[error("the oldest leaves are being released")]
+    Releasing,
     #[error("the leaves do not hash to the root of the state")]
     Root,
     #[error("cannot store the leaves")]
@@ -125,7 +126,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         for member in asked {
             match self.fill_from(member).await {
                 Ok(()) => return None,
-                Err(BackfillError::NoMember) => {}
+                Err(BackfillError::NoMember | BackfillError::Releasing) => {}
                 Err(error) if error.is_absence() => {
                     lacking.extend(member.map(|member| (member.node, first_missing())));
                 }
@@ -236,8 +237,13 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         Ok(())
     }
 
-    /// Hashes all leaves, both local and fetched, and compares the result with the root hash in the state.
+    /// Extends the released prefix with all later leaves, and compares the result with the root hash in the state.
     async fn verify(&self) -> Result<(), BackfillError> {
+        let mut frontier = self.machine.read(S::released_frontier);
+        // Leaves between the two boundaries would be accepted without having been hashed.
+        if frontier.size() != self.leaves().first_local() {
+            return Err(BackfillError::Releasing);
+        }
         let (size, root) = self.machine.stored_audit_tree().await;
         // The leaves of a snapshot that was installed in the meantime have to be fetched first.
         if self.leaves().first_missing_range().is_some() {
@@ -245,11 +251,13 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         }
         let fetched = self.leaves().unverified_ranges();
         let (mut lost, mut newly_lost) = (RangeSet::default(), RangeSet::default());
-        let mut frontier = Frontier::new();
         while frontier.size() < size {
             let read = self.leaves().read_raw(frontier.size(), size, HASH_BYTES);
             let leaves = match read.await {
                 Ok(leaves) => leaves,
+                Err(_) if frontier.size() < self.leaves().first_local() => {
+                    return Err(BackfillError::Releasing);
+                }
                 Err(error) => {
                     self.find_damage(frontier.size(), size).await;
                     return Err(error.into());

@@ -64,7 +64,7 @@ use super::state_machine::StateMachine;
 use super::status::{RaftRole, RaftStatus, StatusWatch};
 use super::type_config::{NodeId, Raft};
 use crate::store::StoreError;
-use crate::store::leaves::ReadLeavesError;
+use crate::store::leaves::{LeafHold, ReadLeavesError};
 
 /// Maximum concurrent calls per peer connection. A peer has only a few connections.
 const PEER_STREAMS_MAX: u32 = 1024;
@@ -470,6 +470,19 @@ impl<S: ReplicatedState> Consensus<S> {
     ) -> Result<Vec<Bytes>, ReadLeavesError> {
         let leaves = self.0.machine.leaves();
         leaves.read(range.start, range.end, bytes_max).await
+    }
+
+    /// Watches the first audit leaf that this member has not released. It trails the state's boundary by a checkpoint,
+    /// and does not decrease after a crash.
+    #[must_use]
+    pub fn watch_first_local_leaf(&self) -> watch::Receiver<u64> {
+        self.0.machine.leaves().watch_first_local()
+    }
+
+    /// Keeps the local audit leaves on disk until the result is dropped, even if the cluster releases them.
+    #[must_use]
+    pub fn hold_leaves(&self) -> LeafHold {
+        self.0.machine.leaves().hold()
     }
 
     /// Overwrites audit leaves with their erased forms.

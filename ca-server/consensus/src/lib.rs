@@ -24,6 +24,7 @@ mod formats;
 mod group_commit;
 mod heartbeat;
 mod leader_check;
+mod leaf_release;
 mod leaf_retention;
 mod links;
 mod log_conflict;

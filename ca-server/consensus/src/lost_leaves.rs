@@ -162,8 +162,8 @@ async fn replace(
     }
     // Leaves are ordered by time, so the previous leaf's timestamp is a lower bound.
     let time = match start.checked_sub(1) {
-        Some(before) => time_of(leaves, before).await?,
-        None => 0,
+        Some(before) if before >= leaves.first_local() => time_of(leaves, before).await?,
+        _ => 0,
     };
     let end = start.saturating_add(hashes.len() as u64);
     let mut left = Vec::new();

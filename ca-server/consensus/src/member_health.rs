@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mintmark_proto::issuance::IssuanceBlockers;
+use mintmark_proto::issuance::{IssuanceBlockers, is_disk_full};
 use mintmark_proto::mintmark::cluster::v1::Health;
-use mintmark_state::SERVERS_MAX;
+use mintmark_state::{DAMAGED_OBJECTS_MAX, SERVERS_MAX};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::type_config::NodeId;
@@ -55,6 +55,13 @@ impl MemberHealth {
             .filter(|(_, count)| **count > UNRETURNED_POLLS_MAX);
         health.unheard_members = unheard.map(|(node, _)| *node).collect();
         health
+    }
+
+    /// Returns true if this server's latest report shows a full disk.
+    #[must_use]
+    pub fn is_own_disk_full(&self) -> bool {
+        let own = &self.lock().own;
+        is_disk_full(own.disk_free_bytes, own.disk_size_bytes)
     }
 
     /// Records that a member has answered this server's periodic poll.
@@ -109,6 +116,17 @@ fn bounded(mut health: Health) -> Health {
     for trouble in &mut health.troubles {
         trouble.id = short(&trouble.id);
         trouble.what = short(&trouble.what);
+    }
+    if let Some(archive) = &mut health.audit_archive {
+        archive.damaged.truncate(DAMAGED_OBJECTS_MAX);
+        let texts = [
+            &mut archive.url,
+            &mut archive.problem,
+            &mut archive.release_blocked_by,
+        ];
+        for text in texts.into_iter().chain(&mut archive.damaged) {
+            *text = short(text);
+        }
     }
     if let Some(kek) = &mut health.kek {
         kek.migration_error = short(&kek.migration_error);

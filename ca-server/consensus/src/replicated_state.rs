@@ -7,6 +7,7 @@ use std::error::Error;
 
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_state::{FORMAT_COMPACT_AUDIT_LOG, State, StatePosition};
+use mintmark_tlog::Frontier;
 
 /// The outcome of applying a command.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +55,12 @@ pub trait ReplicatedState: Sized + Send + Sync + 'static {
 
     /// Root of the audit tree (RFC 6962).
     fn audit_root(&self) -> [u8; 32];
+
+    /// Number of leaves at the start of the audit tree that members no longer keep. It never decreases.
+    fn released_size(&self) -> u64;
+
+    /// Frontier of the released leaves.
+    fn released_frontier(&self) -> Frontier;
 
     /// Whether every release that can decode this state also supports the compact audit log layout.
     fn allows_compact_audit_log(&self) -> bool {
@@ -105,6 +112,14 @@ impl ReplicatedState for State {
 
     fn audit_root(&self) -> [u8; 32] {
         Self::audit_root(self)
+    }
+
+    fn released_size(&self) -> u64 {
+        self.released_prefix().size()
+    }
+
+    fn released_frontier(&self) -> Frontier {
+        self.released_prefix().frontier()
     }
 
     fn allows_compact_audit_log(&self) -> bool {

@@ -483,6 +483,8 @@ fn absent(error: ReadLeavesError) -> Status {
         ReadLeavesError::NotFetchedYet { .. } | ReadLeavesError::BeyondEnd { .. } => {
             Status::out_of_range(error.to_string())
         }
+        // The caller has yet to apply the release. `OutOfRange` would be evidence that the leaves are lost.
+        ReadLeavesError::Released { .. } => Status::not_found(error.to_string()),
         ReadLeavesError::Store(error) => {
             tracing::error!(%error, "cannot read audit events");
             Status::data_loss("cannot read audit events")

@@ -1,7 +1,7 @@
 //! openraft's state machine over a [`ReplicatedState`]: applies the log, and builds and installs snapshots.
 //!
 //! - The state is determined only by the log up to the applied entry.
-//! - Audit leaves are durable before any checkpoint that covers them.
+//! - Audit leaves are durable before any checkpoint that covers them, and are released only after one that releases them.
 //! - A checkpoint's state, applied log ID and membership are written in one transaction.
 //! - A command that panics stops the server and reports the entry's ID.
 
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use sha2::{Digest, Sha256};
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::batch::{BatchResults, LogBatch};
 use super::convert;
@@ -83,6 +83,7 @@ struct Shared<S> {
     command_waiters: CommandWaiters,
     digests: StateDigests,
     growth: SnapshotTrigger,
+    release_applied: Notify,
     /// The encoded state from the last full digest, reused if a snapshot follows soon.
     digested: Mutex<Option<(SnapshotMeta, Bytes)>>,
     position: watch::Sender<StatePosition>,
@@ -158,6 +159,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         if core.compact_since.is_some() {
             leaves.enable_compact_layout();
         }
+        leaves.release(core.state.released_size());
         // A snapshot installed just before shutdown may still lack its leaves.
         leaves.extend_to(core.state.audit_size());
         if let Some(mark) = core.mark() {
@@ -177,6 +179,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             command_waiters,
             digests,
             growth,
+            release_applied: Notify::new(),
             digested: Mutex::new(None),
             position,
             progress,
@@ -202,6 +205,11 @@ impl<S: ReplicatedState> StateMachine<S> {
 
     pub async fn wait_until_snapshot_due(&self) {
         self.0.growth.wait_until_due().await;
+    }
+
+    /// Waits until an entry has moved the released boundary.
+    pub async fn wait_for_release(&self) {
+        self.0.release_applied.notified().await;
     }
 
     /// Returns the state machine failure that stopped consensus, if any.
@@ -274,10 +282,17 @@ impl<S: ReplicatedState> StateMachine<S> {
         if let EntryPayload::Normal(batch) = &entry.payload {
             self.0.growth.record_applied(index, batch.encoded().len());
         }
-        let (done, mark) = {
+        let (done, mark, has_released) = {
             let mut core = self.lock_for_writing();
-            (core.apply(entry)?, core.mark())
+            let released = core.state.released_size();
+            let done = core.apply(entry)?;
+            (done, core.mark(), core.state.released_size() > released)
         };
+        if has_released {
+            // The next checkpoint must contain the new boundary.
+            *self.0.digested.lock() = None;
+            self.0.release_applied.notify_one();
+        }
         let wanted = self.0.digests.wants_full_digest(index);
         let digested = wanted.then(|| self.encode_snapshot()).transpose()?;
         for (first, leaves) in done.leaves {
@@ -349,13 +364,14 @@ impl<S: ReplicatedState> StateMachine<S> {
     }
 
     async fn checkpoint(&self) -> Result<Snapshot, StateMachineError> {
-        let (meta, content) = {
+        let ((meta, content), released) = {
             let _applying = self.0.applying.lock().await;
-            self.content()?
+            (self.content()?, self.read(S::released_size))
         };
         // Flush first, because the log holds the only other copy of the leaves and may be purged after a checkpoint.
         self.0.leaves.flush().await?;
         self.save_checkpoint(&meta, content.clone()).await?;
+        self.0.leaves.release(released);
         Ok(Snapshot {
             meta,
             snapshot: Box::new(SnapshotBytes(content)),
@@ -389,7 +405,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             let membership = meta.last_membership.clone();
             MachineState::<S>::from_content(meta.last_log_id, membership, content.clone())
         })?;
-        let size = core.state.audit_size();
+        let (released, size) = (core.state.released_size(), core.state.audit_size());
         let mark = core.mark();
         // Flush first, because unflushed leaves are recovered from the log, which the checkpoint replaces.
         self.0.leaves.flush().await?;
@@ -399,6 +415,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         }
         let _applying = self.0.applying.lock().await;
         without_blocking_priority_tasks(|| *self.lock_for_writing() = core);
+        self.0.leaves.release(released);
         self.0.leaves.extend_to(size);
         *self.0.digested.lock() = None;
         if let Some(mark) = mark {

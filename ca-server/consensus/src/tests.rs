@@ -24,6 +24,7 @@ mod log;
 mod long_link;
 mod machine;
 mod peers;
+mod release;
 mod reverted;
 mod rot;
 mod session;

@@ -5,6 +5,7 @@
 //! else is taken from a single snapshot of the state. The format is read by `mintmark_backup`.
 
 use std::io::{self, Write};
+use std::ops::Range;
 use std::sync::Arc;
 
 use age::stream::StreamWriter;
@@ -66,10 +67,11 @@ impl BackupKeys {
     /// # Errors
     /// If there is no cluster yet, this server is sealed, or encryption fails.
     pub fn begin(&self, encryptor: age::Encryptor) -> Result<BackupWriter, BackupError> {
-        let (sealed, mut head, state) = self.0.consensus.read(|state| {
+        let (sealed, mut head, state, released) = self.0.consensus.read(|state| {
             let sealed = self.find(state)?;
             let encoded = state.encode();
-            Ok::<_, KeyringError>((sealed, self.head(state, &encoded), encoded))
+            let released = state.released_prefix().frontier();
+            Ok::<_, KeyringError>((sealed, self.head(state, &encoded), encoded, released))
         })?;
         for wrapped in &sealed.data_keys {
             let key = self.0.vault.data_key(&sealed.cluster_id, wrapped);
@@ -88,10 +90,13 @@ impl BackupKeys {
             state,
             state_written: 0,
             state_length: head.state_length,
-            audit_size: head.audit_size,
+            audit_range: released.size()..head.audit_size,
         };
         writer.write(MAGIC)?;
         writer.write_frame(Part::Head(head))?;
+        if released.size() > 0 {
+            writer.write_frame(Part::ReleasedFrontier(released.encode()))?;
+        }
         Ok(writer)
     }
 
@@ -135,7 +140,7 @@ pub struct BackupWriter {
     state: Vec<u8>,
     state_written: usize,
     state_length: u64,
-    audit_size: u64,
+    audit_range: Range<u64>,
 }
 
 impl BackupWriter {
@@ -145,10 +150,10 @@ impl BackupWriter {
         self.state_length
     }
 
-    /// Returns the number of audit events that the backup must contain.
+    /// Returns the indexes of the audit events that the backup must contain.
     #[must_use]
-    pub fn audit_size(&self) -> u64 {
-        self.audit_size
+    pub fn audit_range(&self) -> Range<u64> {
+        self.audit_range.clone()
     }
 
     /// Writes the next frame of the state. Returns the ciphertext and the bytes of state consumed, or `None` at the end.

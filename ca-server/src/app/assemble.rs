@@ -13,6 +13,7 @@ use ca_server_api::{
     prune_terminated_agents,
 };
 use mintmark_access::site_policy::{CURRENT_EXECUTABLE_PATH, PolicyEvaluator};
+use mintmark_audit::archive::Archive;
 use mintmark_audit::committed::CommittedLog;
 use mintmark_audit::{AuditLog, checkpoint, web, witnesses};
 use mintmark_backup::schedule::run_scheduled_backups;
@@ -144,9 +145,13 @@ async fn start_components(
     config: &Config,
     tasks: &Tasks,
 ) -> Result<Components, StartError> {
-    let leaves = Arc::new(CommittedLog::new(consensus.clone()));
+    let archive = Archive::open(host, config.audit_archive.as_ref());
+    // The configuration check has already validated these settings.
+    let archive = archive.map_err(|error| StartError::Internal(error.to_string()))?;
+    let leaves = Arc::new(CommittedLog::new(consensus.clone()).with_archive(archive.clone()));
     let (data_dir, raft_dir) = (identity_files.data_dir(), identity_files.raft_folder());
     let audit = AuditLog::start(host, leaves, data_dir, &raft_dir, tasks).await?;
+    let audit = audit.with_archive(archive);
     audit.start_lost_leaf_replacement(consensus, tasks);
     let resources = ServerResources {
         host: host.clone(),
@@ -173,6 +178,7 @@ fn start_audit_jobs(server: &Components, config: &Config, tasks: &Tasks) {
     let hashes = server.audit.hashes().clone();
     witnesses::start_cosigning(&server.host, consensus(), hashes, tasks);
     sinks::start_audit_sinks(server, config, tasks);
+    server.audit.start_archive(&server.host, consensus(), tasks);
     detection::start_detection(server, config.detections_dir.as_deref(), tasks);
 }
 
@@ -294,6 +300,7 @@ fn start_monitoring(server: &Components, config: &Config, tasks: &Tasks) {
 
 fn start_issuance_monitor(server: &Components, status: StatusReader, readiness: &Readiness) {
     let monitor = IssuanceMonitor {
+        admission: server.guard.admission.clone(),
         issuer: Arc::clone(&server.signer.issuer),
         own_svid: server.own_svid.clone(),
         status,

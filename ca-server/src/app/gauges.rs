@@ -49,6 +49,8 @@ impl GaugeSampler {
                 audit_disk_full_at: audit_disk_full_at(&self.consensus, self.host.clock.now()),
                 ..self.readings()
             });
+            let archive = &self.metrics.audit_archive;
+            archive.update(&self.audit, &self.consensus);
             let external_keys = &self.metrics.external_keys;
             external_keys.set_kek(&self.seal.kek_health());
             external_keys.set_upstream(&self.rotation.upstream_status());

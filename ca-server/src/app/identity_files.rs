@@ -235,6 +235,8 @@ impl IdentityFiles {
             },
         };
         check_owner(&identity, &config.trust_domain, &data)?;
+        // The first write follows, and would fail on a full disk.
+        mintmark_audit::search::remove_index_if_disk_is_full(&*disk, &data);
         let incarnation = <[u8; 16] as hex::FromHex>::from_hex(&identity.incarnation).ok();
         let damaged = || damaged(&file, "its incarnation is not 16 bytes");
         let incarnation = incarnation.ok_or_else(damaged)?;

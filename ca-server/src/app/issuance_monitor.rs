@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ca_server_api::StatusReader;
 use ca_server_api::health::clock_offset_ms;
 use ca_server_api::metrics::Metrics;
+use ca_server_api::{Admission, StatusReader};
 use mintmark_access::own_svid::OwnSvid;
 use mintmark_consensus::Consensus;
 use mintmark_fanout::PushStreams;
@@ -28,6 +28,7 @@ const CONTACT_GRACE: Duration = Duration::from_secs(4);
 
 pub struct IssuanceMonitor {
     pub issuer: Arc<SvidIssuer>,
+    pub admission: Admission,
     pub own_svid: OwnSvid,
     pub status: StatusReader,
     pub push_streams: PushStreams,
@@ -85,17 +86,21 @@ impl IssuanceMonitor {
             .svid()
             .is_none_or(|svid| blockers.is_empty() && svid.validity().not_after < now);
         blockers.extend(lacks_svid.then_some(IssuanceBlocker::NoServerSvid));
+        let is_full = self.status.consensus.member_health().is_own_disk_full();
+        blockers.extend(is_full.then_some(IssuanceBlocker::DiskFull));
         blockers
     }
 
     fn publish(&self, blockers: &IssuanceBlockers) {
+        self.admission
+            .set_disk_full(blockers.contains(&IssuanceBlocker::DiskFull));
         let members = self.status.blockers_by_member();
         self.metrics.set_issuance(blockers, &members);
         let can_another_issue = members.values().any(IssuanceBlockers::is_empty);
         let should_leave = blockers.iter().any(|blocker| match blocker {
             // Streams report a lost quorum sooner, and a connected agent does not need this server's SVID.
             IssuanceBlocker::NoQuorum | IssuanceBlocker::NoServerSvid => false,
-            IssuanceBlocker::ClusterTimeAhead => can_another_issue,
+            IssuanceBlocker::ClusterTimeAhead | IssuanceBlocker::DiskFull => can_another_issue,
             // An agent may reach a healthy server that this one cannot.
             other => !other.is_cluster_wide(),
         });
@@ -110,8 +115,12 @@ impl IssuanceMonitor {
     ) {
         // All servers lack an authority at the same time. The next one may need the agents' acknowledgements or an
         // operator's import, and both arrive through a load balancer that routes only to ready servers.
-        let is_tolerated =
-            |blocker: &IssuanceBlocker| has_issued && *blocker == IssuanceBlocker::NoAuthority;
+        // Disks also fill together, and only an operator can shrink the audit log.
+        let is_tolerated = |blocker: &IssuanceBlocker| match blocker {
+            IssuanceBlocker::NoAuthority => has_issued,
+            IssuanceBlocker::DiskFull => true,
+            _ => false,
+        };
         let pending = blockers.iter().filter(|blocker| !is_tolerated(blocker));
         let names = pending.map(|blocker| condition_name(*blocker));
         self.readiness
@@ -151,6 +160,9 @@ fn log_changes(
             IssuanceBlocker::ClusterTimeAhead => tracing::error!(
                 "the cluster's time is ahead of the system clocks: issuance is paused until they catch up; \
                  `mintmark cluster status` shows for how long"
+            ),
+            IssuanceBlocker::DiskFull => tracing::error!(
+                "the data disk is full, so issuance is paused; see `mintmark help runbooks/full-disk`"
             ),
             // The remaining blockers are normal during startup.
             _ if !has_issued => {}

@@ -11,6 +11,7 @@ pub use ca_server_api::SignInSettings;
 pub use ca_server_api::cluster::settings::check_issuer;
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_attestation::server_pod::ServerPodVerifier;
+use mintmark_archive::ArchiveConfig;
 use mintmark_audit::web::ServedTiles;
 use mintmark_backup::schedule::BackupConfig;
 use mintmark_consensus::RaftTiming;
@@ -93,6 +94,7 @@ pub struct Config {
     pub publication: BundlePublication,
     /// Audit log sinks.
     pub sinks: Vec<SinkConfig>,
+    pub audit_archive: Option<ArchiveConfig>,
     pub upstream: UpstreamConfig,
     /// Automatic backups.
     pub backup: Option<BackupConfig>,
@@ -229,15 +231,14 @@ impl RawConfig {
         let kek = check_kek(&self.kek, &keys_dir, environment, &mut faults);
         let ttl = self.check_ttl(&mut faults);
         let pq = self.check_pq(&mut faults);
-        let join = self
-            .join
-            .as_ref()
-            .and_then(|join| check_join(join, &mut faults));
+        let join = self.join.as_ref();
+        let join = join.and_then(|join| check_join(join, &mut faults));
         let (name, jwt_issuer) = self.check_texts(&mut faults);
         let mut publication = self
             .bundle
             .check(&mut |key, problem| faults.add(key, problem));
         let sinks = self.audit.check(&mut faults);
+        let audit_archive = self.audit.check_archive(&mut faults);
         let upstream = self.upstream.as_ref();
         let upstream = upstream.map(|raw| raw.check(&mut |key, problem| faults.add(key, problem)));
         let backup = self.backup.as_ref();
@@ -275,6 +276,7 @@ impl RawConfig {
                     join,
                     publication,
                     sinks,
+                    audit_archive,
                     upstream: upstream.unwrap_or_default(),
                     backup,
                     attestation,

@@ -17,6 +17,7 @@ use mintmark_runtime::network::Address;
 use rustls_pki_types::ServerName;
 use serde::Deserialize;
 
+use super::archive::RawArchive;
 use super::faults::ConfigFaultCollector;
 
 /// `[audit]`
@@ -31,6 +32,7 @@ pub struct RawAudit {
     pub http: Vec<RawSinkHttp>,
     /// Receivers of OTLP.
     pub otlp: Vec<RawSinkOtlp>,
+    pub archive: Option<RawArchive>,
 }
 
 /// `[[audit.file]]`

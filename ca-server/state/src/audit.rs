@@ -6,6 +6,7 @@
 pub mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod denials;
+pub(crate) mod storage;
 pub(crate) mod witnesses;
 
 use std::collections::VecDeque;

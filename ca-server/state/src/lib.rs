@@ -44,6 +44,7 @@ pub use agents::node_names::{NAMESAKES_MAX, NodeNameConflict, names_its_parent};
 pub use agents::pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
 pub use agents::unknown_agents::UnknownAgentAction;
 pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, AGENT_ID_SELECTOR, RESUME_OFFLINE_MAX};
+pub use audit::storage::DAMAGED_OBJECTS_MAX;
 pub use audit::witnesses::{
     DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, MissingQuorumEffect, witness_mode_name,
 };
@@ -62,7 +63,9 @@ pub use authorities::{authority_kind_name, is_pending_or_in_bundle};
 pub use cluster::data_key::{DataKeyStep, RESEALED_RECORDS_MAX, next_data_key_step};
 pub use cluster::epoch::{BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX};
 pub use cluster::servers::{SERVERS_MAX, is_valid_name_or_address};
-pub use cluster::settings::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
+pub use cluster::settings::{
+    RETENTION_FOREVER, SettingChange, diff_settings, keeps_for_a_time, to_key_values,
+};
 pub use compliance::detection::{FINDINGS_MAX, LOCKOUT_DURATION, LOCKOUTS_MAX};
 pub use compliance::incidents::{
     INCIDENT_NOTES_MAX, INCIDENT_TEXT_MAX, INCIDENTS_MAX, NotificationDuty,
@@ -76,10 +79,11 @@ pub use core::command::{
 };
 pub use core::event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
 pub use core::format::{
-    FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS,
-    FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_KUBERNETES_CLUSTERS, FORMAT_MESH_PROXIES,
-    FORMAT_NEWEST, FORMAT_NON_VOTERS, FORMAT_OFFLINE_CA, FORMAT_RELEASE_0_3,
-    FORMAT_ROTATION_DEADLINES, FORMAT_TOKENLESS_JOINS, FORMAT_WITNESSES,
+    FORMAT_AUDIT_ARCHIVE, FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT,
+    FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS,
+    FORMAT_KUBERNETES_CLUSTERS, FORMAT_MESH_PROXIES, FORMAT_NEWEST, FORMAT_NON_VOTERS,
+    FORMAT_OFFLINE_CA, FORMAT_RELEASE_0_3, FORMAT_ROTATION_DEADLINES, FORMAT_TOKENLESS_JOINS,
+    FORMAT_WITNESSES,
 };
 pub use core::refusals::{newer_format_needed_message, refusal_code};
 pub use core::snapshot::SnapshotError;
@@ -151,6 +155,7 @@ pub struct State {
     vault: cluster::vault::SealedVault,
     replacement: authorities::replacement::LatestReplacement,
     audit: audit::AuditTree,
+    storage: audit::storage::LogStorage,
     idempotency: core::idempotency::RememberedResults,
     epochs: cluster::epoch::EpochHistory,
     /// `None` until the cluster's format supports eviction records.
@@ -195,6 +200,7 @@ impl PartialEq for State {
             && self.vault == other.vault
             && self.replacement == other.replacement
             && self.audit == other.audit
+            && self.storage == other.storage
             && self.idempotency == other.idempotency
             && self.epochs == other.epochs
             && self.evictions == other.evictions

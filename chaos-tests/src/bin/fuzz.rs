@@ -35,8 +35,8 @@ use chaos_tests::sim::plan::{FAULT_KINDS, SimulationPlan};
 use chaos_tests::sim::power_cuts::{self, PowerCut};
 use chaos_tests::sim::run::compromise::{compromise_plan, run_compromise};
 use chaos_tests::sim::run::run;
-use chaos_tests::sim::situations::SITUATIONS;
-use clap::Parser;
+use chaos_tests::sim::situations::{RELEASE, SITUATIONS};
+use clap::{ArgGroup, Parser, ValueEnum as _};
 use nix::time::ClockId;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -51,6 +51,7 @@ const PROGRESS_MIN: Duration = Duration::from_millis(5);
 
 /// Seeded simulations of whole trust domains.
 #[derive(Debug, Parser)]
+#[command(group = ArgGroup::new("scriptable").args(["seed", "power_cut", "power_cuts"]))]
 struct Arguments {
     /// Run this one seed, here, and print what came of it.
     #[arg(long, group = "one")]
@@ -70,8 +71,8 @@ struct Arguments {
     /// With --seed: remove a compromised server while a node is offline.
     #[arg(long, requires = "seed", conflicts_with = "calm")]
     compromise: bool,
-    /// With --seed: run a fixed schedule instead of the seed's faults and actions.
-    #[arg(long, requires = "seed", conflicts_with_all = ["calm", "compromise"])]
+    /// With --seed or power cuts: run this fixed schedule of faults and actions.
+    #[arg(long, requires = "scriptable", conflicts_with_all = ["calm", "compromise"])]
     script: Option<Script>,
     /// Of one run: print one line of JSON.
     #[arg(long, requires = "one", hide = true)]
@@ -103,34 +104,44 @@ struct Arguments {
 #[derive(Debug, Clone)]
 enum Case {
     Seed(u64),
-    PowerCut(PowerCut),
+    PowerCut(PowerCut, Option<Script>),
 }
 
 impl Case {
     /// How its process is told.
-    fn arguments(&self) -> [String; 2] {
+    fn arguments(&self) -> String {
         match self {
-            Self::Seed(seed) => ["--seed".to_owned(), seed.to_string()],
-            Self::PowerCut(cut) => ["--power-cut".to_owned(), cut.to_string()],
+            Self::Seed(seed) => format!("--seed {seed}"),
+            Self::PowerCut(cut, script) => match script.and_then(|one| one.to_possible_value()) {
+                Some(script) => format!("--power-cut {cut} --script {}", script.get_name()),
+                None => format!("--power-cut {cut}"),
+            },
         }
     }
 
     fn plan(&self) -> SimulationPlan {
         match self {
             Self::Seed(seed) => SimulationPlan::from_seed(*seed),
-            Self::PowerCut(cut) => SimulationPlan {
+            Self::PowerCut(cut, script) => SimulationPlan {
                 power_cut: Some(cut.clone()),
-                ..power_cuts::power_cut_script()
+                ..power_cut_plan(*script)
             },
         }
     }
+}
+
+fn power_cut_plan(script: Option<Script>) -> SimulationPlan {
+    let default = power_cuts::power_cut_script();
+    script
+        .map(|script| script.plan(default.shape.seed))
+        .unwrap_or(default)
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Seed(seed) => write!(f, "seed {seed}"),
-            Self::PowerCut(cut) => write!(f, "power cut {cut}"),
+            Self::PowerCut(cut, _) => write!(f, "power cut {cut}"),
         }
     }
 }
@@ -153,7 +164,8 @@ struct Report {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let cut = arguments.power_cut.clone().map(Case::PowerCut);
+    let cut = arguments.power_cut.clone();
+    let cut = cut.map(|cut| Case::PowerCut(cut, arguments.script));
     match cut.or(arguments.seed.map(Case::Seed)) {
         Some(case) => one(&case, &arguments),
         None => match arguments.power_cuts {
@@ -168,21 +180,33 @@ fn main() -> ExitCode {
 
 /// Runs the script without faults to record the machines' effects, and then with power cuts.
 fn lose_power(most: usize, arguments: &Arguments) -> ExitCode {
-    let outcome = run(&power_cuts::power_cut_script());
+    let plan = power_cut_plan(arguments.script);
+    let has_archive = plan.shape.archive.is_some();
+    let outcome = run(&plan);
     if let Some(violation) = &outcome.violation {
         println!("the script breaks without a power cut: {violation}");
         return ExitCode::FAILURE;
     }
-    let missing = power_cuts::SITUATIONS.iter();
-    let missing: Vec<_> = missing
+    let wanted: &[&str] = match arguments.script {
+        None => &power_cuts::SITUATIONS,
+        Some(_) if has_archive => &[RELEASE],
+        Some(_) => &[],
+    };
+    let missing: Vec<_> = wanted
+        .iter()
         .filter(|wanted| !outcome.situations.contains_key(**wanted))
         .collect();
     if !missing.is_empty() {
         println!("the script does not come to: {missing:?}");
         return ExitCode::FAILURE;
     }
-    let cuts = power_cuts::plan_power_cuts(&outcome.effects, most).into_iter();
-    many(cuts.map(Case::PowerCut), arguments)
+    // The default script covers all other effects.
+    let is_wanted = |kind: &str| !has_archive || power_cuts::affects_audit_storage(kind);
+    let cuts = power_cuts::plan_power_cuts(&outcome.effects, most, is_wanted).into_iter();
+    many(
+        cuts.map(|cut| Case::PowerCut(cut, arguments.script)),
+        arguments,
+    )
 }
 
 fn one(case: &Case, arguments: &Arguments) -> ExitCode {
@@ -203,8 +227,8 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
         plan.without_faults()
     } else if arguments.compromise {
         compromise_plan(plan.shape.seed)
-    } else if let Some(script) = arguments.script {
-        script.plan(plan.shape.seed)
+    } else if let (Some(script), Case::Seed(seed)) = (arguments.script, case) {
+        script.plan(*seed)
     } else {
         plan
     };
@@ -286,9 +310,9 @@ fn in_words(case: &Case, report: &Report) -> String {
 
 /// How to see it once more.
 fn again(case: &Case) -> String {
-    let [option, value] = case.arguments();
+    let arguments = case.arguments();
     format!(
-        "again: cargo run --profile simulation -p chaos-tests --bin fuzz -- {option} {value} --trace"
+        "again: cargo run --profile simulation -p chaos-tests --bin fuzz -- {arguments} --trace"
     )
 }
 
@@ -386,7 +410,7 @@ fn child(case: &Case) -> Result<Report, String> {
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
     let output = Command::new(own)
         .arg("--json")
-        .args(case.arguments())
+        .args(case.arguments().split(' '))
         .stdin(Stdio::null())
         .output()
         .map_err(|error| error.to_string())?;

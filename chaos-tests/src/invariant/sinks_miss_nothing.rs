@@ -1,6 +1,8 @@
 //! A copy of the audit log has every leaf at least once, in order. After the last whole line there may be a
-//! part of one, which the sink cuts off before it goes on.
+//! part of one, which the sink cuts off before it goes on. The copy on a new server may omit the events that were
+//! released before it joined.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use mintmark_runtime::disk::Disk as _;
@@ -9,13 +11,17 @@ use super::{Invariant, InvariantInput};
 use crate::sim::disk::SimDisk;
 use crate::sim::server::SINK_PATH;
 
-pub struct SinksMissNothing;
+#[derive(Default)]
+pub struct SinksMissNothing {
+    /// The number of released events when each server became a voter.
+    released_at_join: BTreeMap<String, u64>,
+}
 
-/// How many leaves a copy has, from the first one on.
+/// Returns the size of the log that a copy has reached. The copy must start at or before `first_max`.
 ///
 /// # Errors
 /// When it misses one, or has something else.
-pub fn copied_leaf_count(disk: &SimDisk) -> Result<u64, String> {
+pub fn copied_leaf_count(disk: &SimDisk, first_max: u64) -> Result<u64, String> {
     let copy = match disk.read(Path::new(SINK_PATH)) {
         Ok(copy) => copy,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
@@ -33,7 +39,7 @@ pub fn copied_leaf_count(disk: &SimDisk) -> Result<u64, String> {
         let leaf: serde_json::Value =
             serde_json::from_slice(line).map_err(|error| format!("a line is no leaf: {error}"))?;
         let index = leaf["index"].as_u64().ok_or("a line has no index")?;
-        if index > next {
+        if index > next && (next > 0 || index > first_max) {
             return Err(format!("{index} follows {next} leaves"));
         }
         next = next.max(index + 1);
@@ -46,9 +52,21 @@ impl Invariant for SinksMissNothing {
         "sinks miss nothing"
     }
 
+    fn after_step(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
+        for (name, view) in input.servers.changed() {
+            if view.status.voters.contains(&view.node_id) {
+                self.released_at_join
+                    .entry(name.clone())
+                    .or_insert(view.released);
+            }
+        }
+        Ok(())
+    }
+
     fn at_end(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         for (name, leaves) in &input.world.oracle.leaves {
-            let copied = copied_leaf_count(&input.world.machines[name].disk());
+            let first_max = self.released_at_join.get(name).copied().unwrap_or(0);
+            let copied = copied_leaf_count(&input.world.machines[name].disk(), first_max);
             let copied = copied.map_err(|problem| format!("in the copy on {name}, {problem}"))?;
             if copied < leaves.len() as u64 {
                 return Err(format!(

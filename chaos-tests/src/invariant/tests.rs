@@ -95,6 +95,7 @@ fn server(node_id: u64) -> ServerView {
         position: StatePosition::default(),
         audit_size: 0,
         audit_root: Frontier::default().root().to_vec(),
+        released: 0,
         checkpoint: None,
         bundle_sequence: 0,
         snapshots_installed: 0,
@@ -399,7 +400,7 @@ fn a_copy_that_lacks_a_leaf_is_noticed() {
                 .disk()
                 .write_atomic(Path::new(SINK_PATH), copy.as_bytes(), MODE_SECRET);
         written.unwrap();
-        let property = &mut super::sinks_miss_nothing::SinksMissNothing;
+        let property = &mut super::sinks_miss_nothing::SinksMissNothing::default();
         assert_eq!(scene.end(property).is_ok(), is_right, "{copied:?}");
     }
 }

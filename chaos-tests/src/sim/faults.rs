@@ -14,6 +14,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 
 use super::agent::RACER_PREFIX;
+use super::archive::{ARCHIVE_DIRECTORY, ArchiveFault};
 use super::conditions::SlowConditions;
 use super::disk::{DiskFaults, DiskOperation, Latency};
 use super::key_services::KEY_SERVICE_MACHINES;
@@ -212,6 +213,7 @@ impl ActiveFaults {
                 hits
             }
             PlannedFaultKind::Bridge
+            | PlannedFaultKind::Archive(_)
             | PlannedFaultKind::Loss { .. }
             | PlannedFaultKind::Delay { .. } => BTreeSet::new(),
         };
@@ -242,6 +244,7 @@ impl ActiveFaults {
             // Counted when it ends, if the disk or the service had anything to do meanwhile.
             PlannedFaultKind::DiskFull(_)
             | PlannedFaultKind::KeyService { .. }
+            | PlannedFaultKind::Archive(_)
             | PlannedFaultKind::DiskErrors { .. }
             | PlannedFaultKind::SlowDisk { .. } => acts = false,
             PlannedFaultKind::Rot(_) => {
@@ -349,6 +352,10 @@ impl ActiveFaults {
             if full || !faults.errors.is_empty() {
                 self.was_hurt.insert(name.clone());
             }
+            if faults.errors.is_empty() && self.archive_faults().contains(&ArchiveFault::Down) {
+                faults.errors = [(DiskOperation::Read, 1.0), (DiskOperation::Write, 1.0)].into();
+                faults.only = Some(ARCHIVE_DIRECTORY.into());
+            }
             disk.set_capacity(full.then_some(0));
             disk.set_faults(faults);
         }
@@ -446,6 +453,9 @@ impl ActiveFaults {
 
     fn apply(&mut self, sim: &mut turmoil::Sim<'static>, world: &SharedWorld) {
         self.set_key_services(world);
+        if let Some(bucket) = &world.lock().bucket {
+            bucket.set_faults(self.archive_faults());
+        }
         self.set_links(sim);
         self.set_disks(world);
         self.set_local_faults(world);
@@ -471,6 +481,14 @@ impl ActiveFaults {
             }
             world.machine(name).local_faults().send_replace(local);
         }
+    }
+
+    fn archive_faults(&self) -> Vec<ArchiveFault> {
+        let faults = self.active.iter().filter_map(|one| match one.fault {
+            PlannedFaultKind::Archive(fault) => Some(fault),
+            _ => None,
+        });
+        faults.collect()
     }
 
     fn set_key_services(&self, world: &SharedWorld) {
@@ -547,12 +565,17 @@ pub fn stop(name: &str, power: bool, sim: &mut turmoil::Sim<'static>, world: &Sh
     inner.oracle.record_machine_end(name);
 }
 
-/// Returns how often this fault took effect on disks or key services, or 0 for other faults.
+/// Returns how often this fault took effect on disks, key services or the bucket, or 0 for other faults.
 fn suffered(fault: &PlannedFaultKind, hits: &BTreeSet<String>, world: &SharedWorld) -> u64 {
     if let PlannedFaultKind::KeyService { .. } = fault
         && let Some(services) = &world.lock().key_services
     {
         return hits.iter().map(|name| services.requests_to(name)).sum();
+    }
+    if let PlannedFaultKind::Archive(fault) = fault
+        && let Some(bucket) = &world.lock().bucket
+    {
+        return bucket.effects_of(*fault);
     }
     let disks = hits
         .iter()

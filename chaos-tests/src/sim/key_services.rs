@@ -23,17 +23,13 @@ use mintmark_key_services::testing::{FakeKey, FakeVault};
 use mintmark_key_services::{ErrorKind, KeyService};
 use mintmark_runtime::Host;
 use mintmark_runtime::disk::{Disk as _, MODE_DIRECTORY, MODE_SECRET};
-use mintmark_runtime::drain::drain;
-use mintmark_runtime::http::HttpServer;
-use mintmark_runtime::task::Tasks;
 use mintmark_upstreams::key_service::KeyServiceAuthority;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::ServerConfig;
-use rustls_pki_types::PrivatePkcs8KeyDer;
 use serde_json::{Value, from_value, json};
 
 use super::clock::SIMULATION_START;
 use super::disk::SimDisk;
+use super::https::{create_tls, serve_https};
 
 /// Seeds from this one on have key services. Lower seeds keep the histories that they had without them.
 pub const FIRST_KEY_SERVICE_SEED: u64 = 2_000_000_000;
@@ -100,7 +96,7 @@ impl KeyServices {
                 },
             )
         });
-        let (tls, ca_pem) = create_tls();
+        let (tls, ca_pem) = create_tls(&KEY_SERVICE_MACHINES);
         Self {
             services: services.into(),
             tls,
@@ -145,14 +141,8 @@ impl KeyServices {
             requests.fetch_add(1, Ordering::SeqCst);
             std::future::ready(request)
         };
-        let mut server = HttpServer::new(service.vault.router().layer(map_request(count)));
-        let tls = Arc::clone(&self.tls);
-        server.tls = Some(Arc::new(move || Arc::clone(&tls)));
-        let address = format!("0.0.0.0:{PORT}").parse().unwrap();
-        let listener = host.network.listen(&address).await?;
-        let (tasks, (_trigger, watch)) = (Tasks::new(), drain());
-        server.serve(listener, &tasks, watch).await;
-        Ok(())
+        let router = service.vault.router().layer(map_request(count));
+        serve_https(host, PORT, Arc::clone(&self.tls), router).await
     }
 
     /// Replaces the faults of one service.
@@ -212,18 +202,4 @@ fn create_root(trust_domain: &str, key: &FakeKey, ml_dsa_key: Option<&FakeKey>) 
         unreachable!("a fake key without a delay never waits");
     };
     pem::encode_certificates([root.unwrap()])
-}
-
-/// Returns the TLS configuration of both services, and their CA certificate.
-fn create_tls() -> (Arc<ServerConfig>, String) {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
-    let params = CertificateParams::new(KEY_SERVICE_MACHINES.map(str::to_owned)).unwrap();
-    let chain = vec![params.signed_by(&key, &ca).unwrap().der().clone()];
-    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let config = ServerConfig::builder().with_no_client_auth();
-    let config = config.with_single_cert(chain, key.into()).unwrap();
-    (Arc::new(config), pem::encode_certificates([ca.der()]))
 }

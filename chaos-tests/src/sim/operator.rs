@@ -35,6 +35,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::agent::UID_BASE;
+use super::archive::local_events;
 use super::attestor::first_entry_selectors;
 use super::federation::{FOREIGN_DOMAIN, delete_federation, federate};
 use super::remote_operator::RoleTrial;
@@ -568,6 +569,15 @@ async fn read_log(
     let mut leaves = Vec::new();
     while let Some(chunk) = stream.message().await? {
         leaves.extend(chunk.leaves);
+    }
+    let server = world.lock().servers[machine].clone();
+    if server.read(|state| state.audit_storage().released > 0) {
+        let local = local_events(&server, &leaves).await;
+        world
+            .lock()
+            .oracle
+            .local_events
+            .insert(machine.to_owned(), local);
     }
     world
         .lock()

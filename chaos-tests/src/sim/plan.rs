@@ -5,6 +5,7 @@
 //!
 //! `run` executes the plan.
 
+mod archive;
 pub mod roles;
 pub mod scripts;
 mod service;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use super::archive::{ArchiveFault, ArchiveKind, FIRST_ARCHIVE_SEED};
 use super::conditions::SlowConditions;
 use super::key_services::{
     FIRST_KEY_SERVICE_SEED, KEY_SERVICE_MACHINES, KeyServiceFault, RECOVERY_LIMIT,
@@ -53,6 +55,10 @@ pub struct RunParameters {
     pub partner: bool,
     /// Whether key services wrap the KEKs and hold the root key.
     pub key_services: bool,
+    /// Where the audit log is archived. With an archive, servers keep only a short window.
+    pub archive: Option<ArchiveKind>,
+    /// A fault of the archive that follows the healing.
+    pub archive_outage: Option<ArchiveFault>,
     /// Lifetime of authorities.
     pub ca_ttl_seconds: u64,
     /// Lifetime of X.509-SVIDs.
@@ -165,6 +171,8 @@ pub enum PlannedFaultKind {
         who: FaultTarget,
         fault: KeyServiceFault,
     },
+    /// The audit archive fails.
+    Archive(ArchiveFault),
 }
 
 impl PlannedFaultKind {
@@ -206,11 +214,19 @@ impl PlannedFaultKind {
                 KeyServiceFault::WrongCredentials => "wrong credentials for a key service",
                 KeyServiceFault::KeyDisabled => "disabled key",
             },
+            Self::Archive(fault) => match fault {
+                ArchiveFault::Down => "archive down",
+                ArchiveFault::Slow(_) => "slow archive",
+                ArchiveFault::Full => "full archive",
+                ArchiveFault::DropsWrites => "archive drops writes",
+                ArchiveFault::Lost(_) => "lost object",
+                ArchiveFault::Altered(_) => "altered object",
+            },
         }
     }
 }
 
-/// All kinds of faults but those of key services, as coverage tables call them.
+/// All kinds of faults but those of key services and archives, as coverage tables call them.
 pub const FAULT_KINDS: [&str; 26] = [
     "crash of an agent",
     "total outage of servers",
@@ -338,6 +354,7 @@ impl SimulationPlan {
     pub fn from_seed(seed: u64) -> Self {
         let mut draws = SmallRng::seed_from_u64(seed);
         let mut shape = shape(seed, &mut draws);
+        archive::extend_shape(&mut shape);
         service::extend_shape(&mut shape);
         let mut faults = faults(&shape, &mut draws);
         let mut deeds = deeds(&shape, &mut draws);
@@ -349,6 +366,7 @@ impl SimulationPlan {
         deeds.sort_by_key(|(at, _, _)| *at);
         power_cuts(&shape, &mut faults);
         key_service_faults(&shape, &mut faults);
+        archive::extend_chaos(&shape, &mut faults);
         service::extend_chaos(&shape, &mut faults, &mut deeds);
         Self {
             shape,
@@ -362,6 +380,7 @@ impl SimulationPlan {
     pub fn without_faults(mut self) -> Self {
         self.faults.clear();
         self.shape.long_outage = None;
+        self.shape.archive_outage = None;
         self
     }
 }
@@ -369,8 +388,8 @@ impl SimulationPlan {
 fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
     let servers = if draws.gen_ratio(1, 4) { 5 } else { 3 };
     let svid_ttl_seconds = draws.gen_range(8..20);
-    let key_services = seed >= FIRST_KEY_SERVICE_SEED;
-    let partner = seed >= FIRST_PARTNER_SEED && !key_services;
+    let key_services = (FIRST_KEY_SERVICE_SEED..FIRST_ARCHIVE_SEED).contains(&seed);
+    let partner = (FIRST_PARTNER_SEED..FIRST_KEY_SERVICE_SEED).contains(&seed);
     RunParameters {
         seed,
         servers,
@@ -390,6 +409,8 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
         evicts: seed % 4 == 1,
         partner,
         key_services,
+        archive: None,
+        archive_outage: None,
         ca_ttl_seconds: match partner {
             true => PARTNER_CA_TTL_SECONDS,
             false => svid_ttl_seconds * draws.gen_range(6..9),
@@ -744,15 +765,24 @@ mod tests {
         assert_ne!(SimulationPlan::from_seed(7), SimulationPlan::from_seed(8));
     }
 
-    #[test]
-    fn plans_with_key_services_have_five_more_faults() {
-        let plans = (0..100).map(|n| SimulationPlan::from_seed(FIRST_KEY_SERVICE_SEED + n));
+    fn count_further_faults(first_seed: u64) -> usize {
+        let plans = (0..100).map(|n| SimulationPlan::from_seed(first_seed + n));
         let kinds = plans
             .flat_map(|plan| plan.faults)
             .map(|one| one.fault.kind());
         let mut kinds: std::collections::BTreeSet<_> = kinds.collect();
         kinds.retain(|kind| !FAULT_KINDS.contains(kind));
-        assert_eq!(kinds.len(), 5, "{kinds:?}");
+        kinds.len()
+    }
+
+    #[test]
+    fn plans_with_key_services_have_five_more_faults() {
+        assert_eq!(count_further_faults(FIRST_KEY_SERVICE_SEED), 5);
+    }
+
+    #[test]
+    fn plans_with_an_archive_have_six_more_faults() {
+        assert_eq!(count_further_faults(FIRST_ARCHIVE_SEED), 6);
     }
 
     #[test]

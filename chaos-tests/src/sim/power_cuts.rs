@@ -96,6 +96,8 @@ pub fn power_cut_script() -> SimulationPlan {
             evicts: false,
             partner: false,
             key_services: false,
+            archive: None,
+            archive_outage: None,
             ca_ttl_seconds: 48,
             svid_ttl_seconds: 8,
             agent_ttl_seconds: None,
@@ -117,12 +119,16 @@ pub fn power_cut_script() -> SimulationPlan {
 }
 
 /// Chooses power cuts from the machines' effects in a fault-free run. Every kind of effect is
-/// covered, and frequent kinds get more cuts. `most` limits the total.
+/// covered, and frequent kinds get more cuts. `most` limits the total, and `is_wanted` the kinds.
 #[must_use]
-pub fn plan_power_cuts(effects: &BTreeMap<String, MachineEffects>, most: usize) -> Vec<PowerCut> {
+pub fn plan_power_cuts(
+    effects: &BTreeMap<String, MachineEffects>,
+    most: usize,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Vec<PowerCut> {
     let mut cuts = Vec::new();
     for (machine, effects) in effects {
-        for (_, numbers) in effects.kinds() {
+        for (_, numbers) in effects.kinds().filter(|(kind, _)| is_wanted(kind)) {
             let times = numbers.len().isqrt();
             cuts.extend(spread(numbers, times).map(|effect| PowerCut {
                 machine: machine.clone(),
@@ -132,6 +138,20 @@ pub fn plan_power_cuts(effects: &BTreeMap<String, MachineEffects>, most: usize) 
     }
     let chosen = spread(&cuts, most.min(cuts.len()));
     chosen.cloned().collect()
+}
+
+/// Returns true if this kind of effect writes to the archive, or to a store from which events are released.
+#[must_use]
+pub fn affects_audit_storage(kind: &str) -> bool {
+    [
+        "archive",
+        "leaves.redb",
+        "hashes.redb",
+        "search.redb",
+        "state.redb",
+    ]
+    .iter()
+    .any(|part| kind.contains(part))
 }
 
 /// So many of them, at equal distances.

@@ -7,6 +7,7 @@
 //!
 //! The schedule is in `plan`, and the invariants are in `crate::invariant`.
 
+mod archiving;
 pub mod compromise;
 mod deletion_and_ban;
 mod evicting;
@@ -251,6 +252,9 @@ impl<'p> Simulation<'p> {
         if shape.key_services {
             add_key_services(shape, &mut sim, &world);
         }
+        if let Some(kind) = shape.archive {
+            archiving::add_archive(kind, shape, &mut sim, &world);
+        }
         let draws = SmallRng::seed_from_u64(shape.seed.rotate_left(32));
         Self {
             plan,
@@ -283,11 +287,13 @@ impl<'p> Simulation<'p> {
         self.set_up()?;
         self.invite_partner()?;
         self.check_liveness_under_slow_conditions()?;
+        self.wait_for_release()?;
         self.world.trace_event("driver", "the chaos begins");
         self.chaos()?;
         self.world.trace_event("driver", "the healing begins");
         self.heal()?;
         self.give_up_lost_servers()?;
+        self.check_archive()?;
         self.run_long_outage()?;
         self.check_findings_clear()?;
         self.check_authority_withdrawal()?;
@@ -363,7 +369,10 @@ impl<'p> Simulation<'p> {
         }
         self.sample_ground_truth(at);
         self.invariants
-            .after_step(at, &self.plan.shape, &self.views, &self.world.lock())
+            .after_step(at, &self.plan.shape, &self.views, &self.world.lock())?;
+        // Only now, because the invariants must see an object intact at its release.
+        self.damage_archive();
+        Ok(())
     }
 
     fn sample_ground_truth(&self, at: Duration) {
@@ -478,6 +487,10 @@ impl<'p> Simulation<'p> {
                 Err(_) => {}
             }
         }
+    }
+
+    fn violation(&self, property: &'static str, seen: String) -> InvariantViolation {
+        InvariantViolation::new(property, self.sim.elapsed(), seen)
     }
 
     fn run_for(&mut self, duration: Duration) -> Result<(), InvariantViolation> {
@@ -877,7 +890,7 @@ impl<'p> Simulation<'p> {
     fn sinks_have_all(&self) -> Result<(), String> {
         let inner = self.world.lock();
         for (name, leaves) in &inner.oracle.leaves {
-            let copied = copied_leaf_count(&inner.machines[name].disk())?;
+            let copied = copied_leaf_count(&inner.machines[name].disk(), u64::MAX)?;
             if copied < leaves.len() as u64 {
                 return Err(format!("{name} has copied {copied} of {}", leaves.len()));
             }

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use ca_server::Server;
 use ca_server::config::{RawConfig, RawJoin, RawListen, RawRaft, RawSettings, RawSinkFile, RawTtl};
+use futures_util::future::{OptionFuture, join as join_futures};
 use mintmark_federation::settings::RawFederation;
 use mintmark_runtime::error_text::describe_with_causes;
 
 use super::approvers;
+use super::archive::{bucket, generate_events};
 use super::operator;
 use super::partner::BUNDLE_ENDPOINT_PORT;
 use super::plan::RunParameters;
@@ -52,7 +54,13 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
     if let Some(services) = &world.lock().key_services {
         services.configure(&mut config);
     }
-    let config = config.check(&|_| None).expect("the configuration is good");
+    if let Some(archive) = shape.archive {
+        archive.configure(&mut config);
+    }
+    let mut config = config.check(&|_| None).expect("the configuration is good");
+    if let Some(archive) = &mut config.audit_archive {
+        archive.environment = bucket::credentials();
+    }
     let host = machine.start_process();
     world.trace_event(&name, "starts");
     let mut server = match Server::start(host, config).await {
@@ -71,6 +79,10 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
         .insert(name.clone(), server.consensus().clone());
     let operator =
         operator::take_orders(world.clone(), name.clone(), server.admin_socket().clone());
+    let load = shape.archive.map(|_| {
+        let (consensus, socket) = (server.consensus().clone(), server.admin_socket().clone());
+        Box::pin(generate_events(&world, &name, consensus, socket))
+    });
     let people = Box::pin(approvers::act_at_random(
         world.clone(),
         name.clone(),
@@ -86,7 +98,8 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
     let error = tokio::select! {
         error = server.wait_for_failure() => error,
         () = operator => unreachable!("an operator never leaves"),
-        () = probes => unreachable!("probes never end"),
+        // Another branch would change the order of polling, and so the history of every seed.
+        _ = join_futures(probes, OptionFuture::from(load)) => unreachable!("probes never end"),
         () = people => unreachable!("people never leave"),
     };
     let reason = format!("ended: {}", describe_with_causes(&error));

@@ -62,7 +62,12 @@ const CATCHING_UP: &str = "a server catches up by a snapshot";
 /// A workload ended, and another process took its place.
 const CHURN: &str = "a workload ends";
 
-/// All of them.
+/// Servers released archived events.
+pub const RELEASE: &str = "audit events are released";
+/// An empty server replaced a wiped one, after events were released.
+pub const REPLACEMENT: &str = "a wiped server is replaced";
+
+/// All of them, except those that need an archive.
 pub const SITUATIONS: [&str; 23] = [
     RACE,
     BAN,
@@ -115,6 +120,7 @@ pub struct SituationCounts {
     /// Terms in which a leader was observed.
     led: BTreeSet<u64>,
     voters: usize,
+    released: u64,
     /// The indexes of the leaves that were written during the chaos.
     chaos_leaves: Range<u64>,
 }
@@ -138,6 +144,7 @@ impl SituationCounts {
             self.servers.insert(name.clone(), Last::of(view));
             self.voters = self.voters.max(view.status.voters.len());
             self.led.insert(view.status.term);
+            self.released = self.released.max(view.released);
             self.chaos_leaves.start = self.chaos_leaves.start.max(view.audit_size);
         }
     }
@@ -152,6 +159,10 @@ impl SituationCounts {
             if view.status.voters.len() > self.voters && !view.status.is_joint_consensus {
                 self.voters = view.status.voters.len();
                 self.add(GROWTH, 1);
+            }
+            if view.released > self.released {
+                self.released = view.released;
+                self.add(RELEASE, 1);
             }
             let now = Last::of(view);
             let Some(before) = self.servers.insert(name.clone(), now) else {

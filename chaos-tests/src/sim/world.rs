@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::approvers;
+use super::archive::bucket::Bucket;
 use super::clock::SimTime;
 use super::ground_truth::GroundTruth;
 use super::key_services::KeyServices;
@@ -71,6 +72,8 @@ pub struct WorldState {
     pub partner: Option<PartnerState>,
     /// In runs that have them.
     pub key_services: Option<Arc<KeyServices>>,
+    /// In runs that archive the audit log in a bucket.
+    pub bucket: Option<Arc<Bucket>>,
     /// The pin in each agent's configuration, by machine.
     pub agent_pins: BTreeMap<String, TrustDomainKeyPin>,
     /// When the driver last requested a run of `doctor` on every server.
@@ -114,6 +117,7 @@ impl SharedWorld {
                 ended: Vec::new(),
                 partner: None,
                 key_services: None,
+                bucket: None,
                 agent_pins: BTreeMap::new(),
                 doctor_requested_at: None,
                 truth: GroundTruth::default(),

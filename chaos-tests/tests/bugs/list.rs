@@ -55,7 +55,7 @@ const TAKEN_BACK: &str = "what is taken back is gone within a second";
 
 #[rustfmt::skip]
 /// All of them.
-pub const BUGS: [Bug; 40] = [
+pub const BUGS: [Bug; 41] = [
     // The log, and what is made of it.
     bug("log-not-synced", "Log entries are acknowledged without a sync.",
         &[EQUAL_STATE, NO_PROCESS_ENDS, HEALS, LEADERS_HAVE_ALL], 1),
@@ -116,6 +116,8 @@ pub const BUGS: [Bug; 40] = [
     // Copies of the audit log.
     bug("leaf-not-copied", "A copy of the audit log goes on after a restart one leaf too far.",
         &["sinks miss nothing", "every sink catches up"], 1),
+    bug("released-without-reading-back", "Events are released although their archived copy was never read back.",
+        &["every event is on a quorum or in the archive"], 1).with("--script=failing-bucket"),
     // The agent.
     bug("selectors-ignored", "A workload is given what is registered for another user.",
         &[VALID], 1),

@@ -149,6 +149,7 @@ fn crates_depend_only_on_their_own_layer_and_lower_ones() {
 fn the_signer_depends_on_no_feature_of_the_server() {
     let features = [
         "ca-server",
+        "mintmark-archive",
         "mintmark-audit",
         "mintmark-backup",
         "mintmark-federation",

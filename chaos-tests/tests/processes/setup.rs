@@ -62,6 +62,9 @@ fn the_printed_lines_make_three_servers_and_an_agent_of_one() {
         .filter(|id| !id.starts_with("disk"))
         .collect();
     assert_eq!(missing, ["kek", "servers", "backup"], "{first}");
+    let disk = |field: &str| first["audit_disk"][field].as_u64().unwrap();
+    let days = disk("free_bytes") / 170_000_000;
+    assert_eq!(disk("days_with_1000_agents"), days, "{first}");
 
     for (name, line) in ["b", "c"].iter().zip(lines) {
         let joined = site.paste(name, text(&line["command"]));

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use futures_util::future::try_join_all;
 use mintmark_client::connect::send_request;
+use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_html::table::{Cell, Table};
 use mintmark_identity::clock::Timestamp;
@@ -12,7 +13,7 @@ use mintmark_proto::spire::bundle::GetBundleRequest;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_records::leaf::DECISION_DENIED;
 use mintmark_verifier::search::search_leaves;
-use mintmark_verifier::server::audit_client;
+use mintmark_verifier::server::{audit_client, fetch_log_info};
 use tonic::transport::Channel;
 
 use super::event_filter::{ACTOR_LABELS, Directory, command_arguments};
@@ -31,6 +32,7 @@ pub const FIELDS: &[Field] = &[
     Field::text("since", "From", "24h or 2027-01-15"),
     Field::text("until", "Until", "1h or 2027-01-31"),
     Field::checkbox("issued", "Include issuance"),
+    Field::checkbox("archive", "Search the archive"),
 ];
 
 /// Events that match a filter, newest first.
@@ -141,11 +143,27 @@ pub async fn list_changes(
     arguments.extend(["--latest".to_owned(), PAGE_SIZE.to_string()]);
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     Ok(PageContent {
+        summary: describe_omitted_events(channel, events.search.local_only).await?,
         tables: vec![events.table("", empty_message)],
         links: older.into_iter().collect(),
         command: connection.command(&arguments),
         ..PageContent::default()
     })
+}
+
+/// Describes the events that a search does not cover. The result is empty if the servers have the whole log.
+pub async fn describe_omitted_events(
+    channel: &Channel,
+    local_only: bool,
+) -> Result<String, Failure> {
+    let info = fetch_log_info(&audit_client(channel), Consistency::Local).await?;
+    let (available, local) = (info.first_available, info.first_local);
+    let archived = (local_only && available < local).then(|| {
+        format!("This page omits the archived events before event {local}. To include them, select “Search the archive” in the audit log.")
+    });
+    let dropped = (available > 0)
+        .then(|| format!("The cluster dropped the events before event {available}."));
+    Ok(Vec::from_iter(archived.into_iter().chain(dropped)).join(" "))
 }
 
 /// Lists the latest changes to an agent, an entry or an identity.
@@ -157,7 +175,7 @@ pub async fn recent_events(
 ) -> Result<Table, Failure> {
     let query = Query::from([("about", about)]);
     let events = Events::find(connection, channel, &query, limit).await?;
-    Ok(events.table("Recent audit events", "No change is visible to you."))
+    Ok(events.table("Recent audit events", "No recent change is visible to you."))
 }
 
 /// Parses the time and index of the last event on the previous page.

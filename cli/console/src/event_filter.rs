@@ -149,6 +149,8 @@ impl Directory {
             actions: actions.clone(),
             since_ms,
             until_ms,
+            // The archive has no index, so only an explicit request scans it.
+            local_only: query.get("archive").is_empty() && since_ms == 0 && until_ms == 0,
             ..SearchRequest::default()
         });
         Ok(match query.get("about").trim() {
@@ -231,6 +233,25 @@ mod tests {
         let searches = directory.searches(query, NOW)?;
         let flags = |search| command_arguments(search)[2..].join(" ");
         Ok(searches.iter().map(flags).collect())
+    }
+
+    #[test]
+    fn only_an_explicit_request_searches_the_archive() {
+        for (field, value, is_local) in [
+            ("about", "web", true),
+            ("archive", "yes", false),
+            ("since", "90d", false),
+            ("until", "90d", false),
+        ] {
+            let searches = Directory::default()
+                .searches(&Query::from([(field, value)]), NOW)
+                .unwrap();
+            assert!(!searches.is_empty());
+            assert!(
+                searches.iter().all(|one| one.local_only == is_local),
+                "{field}"
+            );
+        }
     }
 
     #[test]

@@ -20,7 +20,7 @@ use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::agents::agent_link;
-use super::changes::{actor_cell, recent_events};
+use super::changes::{actor_cell, describe_omitted_events, recent_events};
 use super::cluster::cluster_client;
 use super::entry::{RECENT_EVENTS_MAX, entry_table, selector_list};
 use super::operator::{OperatorConnection, OperatorNames};
@@ -115,10 +115,12 @@ pub async fn show_identity(
     );
     let (registered, held) = (registered?.matches, held?);
     let holders = Holders::look_up(&registered, &held, connection, channel).await;
+    let summary = summary(id, registered.len(), held.len());
+    let omitted = describe_omitted_events(channel, true).await?;
     Ok(PageContent {
         title: short_id(id),
         badge: Some(Cell::badge("identity", Tone::Neutral)),
-        summary: summary(id, registered.len(), held.len()),
+        summary: format!("{summary} {omitted}").trim_end().to_owned(),
         tables: vec![
             Table {
                 heading: "Registration entries",
@@ -172,6 +174,7 @@ async fn held_svids(
         held_at_ms: connection.now().unix_millis(),
         limit: ROWS_MAX as u64,
         from_end: true,
+        local_only: true,
         ..SearchRequest::default()
     };
     let mut held = Vec::new();

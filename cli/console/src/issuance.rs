@@ -9,6 +9,7 @@ use mintmark_html::chart::BarChart;
 use mintmark_html::text::format_number;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::CountIssuancesRequest;
+use mintmark_verifier::server::{audit_client, fetch_log_info};
 use tonic::transport::Channel;
 
 use super::cluster::{cluster_client, explain_old_server};
@@ -44,6 +45,8 @@ pub async fn render_chart(
         })
         .await
         .map_err(explain_old_server)?;
+    let log = fetch_log_info(&audit_client(channel), Consistency::Local).await;
+    let has_released = log.is_ok_and(|log| log.first_local > 0);
     let chart = BarChart {
         noun: "SVID",
         start,
@@ -56,6 +59,7 @@ pub async fn render_chart(
             p {
                 @if issued.estimated { "about " }
                 span.figure { (format_number(total)) } " in the last " (description) " (UTC)"
+                @if has_released { ", counting only events that are still on the servers" }
             }
             nav.ranges aria-label="Time range" {
                 @for (name, ..) in RANGES {

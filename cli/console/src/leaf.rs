@@ -13,7 +13,7 @@ use mintmark_records::leaf::DECISION_DENIED;
 use mintmark_tlog::Hash;
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::offline::OfflineProof;
-use mintmark_verifier::leaf::read_leaf_at;
+use mintmark_verifier::leaf::{logged_bytes, read_streamed_leaves};
 use mintmark_verifier::server::audit_client;
 use serde_json::Value;
 use tonic::transport::Channel;
@@ -31,12 +31,12 @@ pub async fn show_leaf(
     query: &Query,
 ) -> Result<PageContent, Failure> {
     let number = query.event_index()?;
-    let (bytes, names) = tokio::join!(
+    let (leaf, names) = tokio::join!(
         read_leaf(connection, channel, number),
         connection.operator_names(channel)
     );
-    let bytes = bytes?;
-    let leaf = read_leaf_at(number, &bytes)?;
+    let leaf = leaf?;
+    let bytes = logged_bytes(&leaf);
     let (facts, changes) = (facts(&leaf, &names), change_table(&leaf));
     let title = format!("Event {number}: {}", leaf.action);
     let badge = match leaf.decision == DECISION_DENIED {
@@ -131,8 +131,7 @@ pub async fn find_event(
     channel: &Channel,
     number: u64,
 ) -> Option<wire::Leaf> {
-    let bytes = read_leaf(connection, channel, number).await.ok()?;
-    read_leaf_at(number, &bytes).ok()
+    read_leaf(connection, channel, number).await.ok()
 }
 
 /// Returns the proof as a file for `mintmark audit verify`.
@@ -141,7 +140,7 @@ pub async fn leaf_proof(
     channel: &Channel,
     number: u64,
 ) -> Result<String, Failure> {
-    let bytes = read_leaf(connection, channel, number).await?;
+    let bytes = logged_bytes(&read_leaf(connection, channel, number).await?);
     let proof = prove(connection, channel, number, &bytes).await?;
     let (proof, _) = proof.ok_or_else(|| missing(number))?;
     Ok(proof.to_string())
@@ -157,7 +156,7 @@ async fn read_leaf(
     connection: &OperatorConnection,
     channel: &Channel,
     number: u64,
-) -> Result<Vec<u8>, Failure> {
+) -> Result<wire::Leaf, Failure> {
     let mut client = audit_client(channel);
     let request = wire::TailRequest {
         start: number,
@@ -172,8 +171,8 @@ async fn read_leaf(
     let first = first.map_err(|status| Failure::from_status("read the log", &status))?;
     // If the caller's scoped role hides this leaf, the server returns the next visible leaf instead.
     let first = first.filter(|first| first.first_index == number);
-    let bytes = first.and_then(|first| first.leaves.into_iter().next());
-    bytes.ok_or_else(|| missing(number))
+    let leaf = first.and_then(|first| read_streamed_leaves(&first).next());
+    leaf.ok_or_else(|| missing(number))?
 }
 
 /// Returns the proof and the log's key, or `None` if the latest checkpoint does not include the leaf yet.

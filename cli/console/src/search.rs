@@ -11,7 +11,7 @@ use mintmark_verifier::search::CHANGE_ACTIONS;
 use tonic::transport::Channel;
 
 use super::agents::agent_table;
-use super::changes::{Events, run_search};
+use super::changes::{Events, describe_omitted_events, run_search};
 use super::document::render_failure;
 use super::entry::entry_table;
 use super::identities::find_entries;
@@ -78,8 +78,12 @@ pub async fn search(
         }
         false => "",
     };
+    // The search for events has already reported a failure to read the log.
+    let omitted = describe_omitted_events(channel, true)
+        .await
+        .unwrap_or_default();
     Ok(PageContent {
-        summary: summary.to_owned(),
+        summary: format!("{summary} {omitted}").trim().to_owned(),
         panels: html! { @for failure in &failures { (render_failure(failure)) } },
         tables,
         links,
@@ -132,6 +136,7 @@ async fn scan_changes(
             .unix_millis(),
         limit: SCANNED_CHANGES_MAX,
         from_end: true,
+        local_only: true,
         ..SearchRequest::default()
     };
     let mut leaves = run_search(connection, channel, search, None).await?;

@@ -1,5 +1,6 @@
 //! Creates, verifies and restores backups.
 
+mod archive;
 mod create;
 mod federation_notice;
 mod keygen;

@@ -61,7 +61,9 @@ async fn from_survivor(
     let found = restore::inspect_survivor(&context.host, config).await;
     let found = found.map_err(|error| restore_failure(&error))?;
     let (state, lost) = (&found.state, &args.lost);
-    let period = lost.read_log_copy(state.audit_size(), &BTreeMap::new(), context)?;
+    let period = lost
+        .read_log_copy(state, config, &BTreeMap::new(), context)
+        .await?;
     if !args.force {
         let checked =
             check_no_server_runs(context, state, config, found.pin, Some(found.node_id)).await;

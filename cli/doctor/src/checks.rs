@@ -1,6 +1,7 @@
 //! The checks that need only a server's API, and therefore also work on a remote cluster.
 
 mod agents;
+mod audit_archive;
 mod audit_disk;
 mod authorities;
 mod cluster;
@@ -66,6 +67,7 @@ pub fn check_cluster<'a>(
         let has_quorum = !findings.iter().any(lacks_quorum);
         findings.extend(cluster::cluster_findings(&status, now, &restart, key));
         findings.extend(members::member_findings(&status));
+        findings.extend(audit_archive::finding(&status));
         findings.extend(agents::findings(channel.clone(), &status, has_quorum, path, now).await);
         if let Some(settings) = &status.settings {
             let scanned = entries::scan(channel.clone()).await;

@@ -12,7 +12,7 @@ use mintmark_client::failure::{Exit, Failure};
 use serde::Serialize;
 
 /// Findings that are the same on every server of a cluster.
-const CLUSTER_FINDING_IDS: [&str; 25] = [
+const CLUSTER_FINDING_IDS: [&str; 26] = [
     "emergency",
     "split",
     "lost-commits",
@@ -29,6 +29,7 @@ const CLUSTER_FINDING_IDS: [&str; 25] = [
     "backup",
     "restore",
     "witnesses",
+    "audit-archive",
     "upgrade",
     "development",
     "authorities",

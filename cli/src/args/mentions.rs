@@ -155,6 +155,7 @@ fn words(rest: &str) -> Vec<String> {
             "DOMAIN" | "{domain}" => "partner.test".to_owned(),
             "{url}" => "https://partner.test".to_owned(),
             "SPIFFE_ID" => "spiffe://example.org/web".to_owned(),
+            "{window}" => "7d".to_owned(),
             "{code}" => "MM-1001".to_owned(),
             "rotate{kind}{keep_old}" => "rotate".to_owned(),
             "PAGE" => "pages".to_owned(),

@@ -7,9 +7,11 @@ use mintmark_cli_common::output::wait_until_output_closed;
 use mintmark_cli_common::resource;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_proto::mintmark::audit::v1 as wire;
-use mintmark_verifier::leaf::read_leaf_at;
-use mintmark_verifier::server::Client;
+use mintmark_verifier::dropped::{describe_drop, is_dropped};
+use mintmark_verifier::leaf::read_streamed_leaves;
+use mintmark_verifier::server::{Client, fetch_log_info};
 
 mod copy;
 mod detect;
@@ -62,11 +64,12 @@ Examples:
   mintmark audit verify --vkey 'example.org/audit/1+…' -o json
   mintmark audit verify --consistency local       the log of one server, even without a quorum
 
-To verify a proof, a copy of the log or exported evidence without contacting a server, pass the log's public key:
+To verify a proof, a copy, an archive or exported evidence without contacting a server, pass the log's public key:
   mintmark audit verify svid.tlog-proof --svid svid.pem --vkey 'example.org/audit/1+…'
   mintmark audit verify ./log --vkey 'example.org/audit/1+…' --from 5000 --limit 100 --print
   mintmark audit verify https://audit.example.org/1 --vkey 'example.org/audit/1+…' \\
       --seen last-checkpoint
+  mintmark audit verify s3://example-audit/production --vkey 'example.org/audit/1+…'
 
 To also require cosignatures from witnesses, pass a policy:
   mintmark audit verify https://audit.example.org/1 --policy example.policy
@@ -199,8 +202,9 @@ async fn show(index: u64, consistency: Consistency, context: &Context) -> Result
     };
     let stream = consistency.send_request("read the log", range, |request| client.tail(request));
     let not_found = || resource::not_found(&index.to_string(), "audit");
-    // The index is the only input, so a usage error means that it is past the end of the log.
+    // The index is the only input, so a usage error means that it was dropped or is past the end of the log.
     let past_the_end = |failure: Failure| match failure.exit() {
+        Exit::Usage if is_dropped(&failure) => failure.with_exit(Exit::NotFound),
         Exit::Usage => not_found().with_reason(failure.reason()),
         _ => failure,
     };
@@ -208,18 +212,26 @@ async fn show(index: u64, consistency: Consistency, context: &Context) -> Result
     let message = message.map_err(|e| past_the_end(Failure::from_status("read the log", &e)))?;
     // The server skips events that the caller may not see.
     let message = message.filter(|message| message.first_index == index);
-    match message.as_ref().and_then(|message| message.leaves.first()) {
-        Some(bytes) => leaf::show_leaf(read_leaf_at(index, bytes)?, context).await,
+    match message.and_then(|message| read_streamed_leaves(&message).next()) {
+        Some(leaf) => leaf::show_leaf(leaf?, context).await,
         None => Err(not_found()),
     }
 }
 
 async fn tail(mut client: Client, args: &TailArgs, context: &Context) -> Result<(), Failure> {
+    let mut range = args.range();
+    // 0 requests the whole log. Any other index resumes a stream, which must not skip events.
+    if args.from == Some(0) {
+        range.start = fetch_log_info(&client, args.freshness())
+            .await?
+            .first_available;
+        if range.start > 0 {
+            print_note(&format!("warning: {}", describe_drop(range.start)));
+        }
+    }
     let mut stream = args
         .freshness()
-        .send_request("read the audit log", args.range(), |request| {
-            client.tail(request)
-        })
+        .send_request("read the audit log", range, |request| client.tail(request))
         .await?;
     let mut left = args.limit.unwrap_or(u64::MAX);
     let mut names = Names::default();
@@ -229,8 +241,8 @@ async fn tail(mut client: Client, args: &TailArgs, context: &Context) -> Result<
         else {
             return Ok(());
         };
-        let wanted = (message.first_index..).zip(&message.leaves).zip(0..left);
-        let leaves = wanted.map(|((index, bytes), _)| read_leaf_at(index, bytes));
+        let leaves =
+            read_streamed_leaves(&message).take(usize::try_from(left).unwrap_or(usize::MAX));
         let leaves: Vec<_> = leaves.collect::<Result<_, _>>()?;
         left = left.saturating_sub(leaves.len() as u64);
         leaf::print_leaves(leaves, &mut names, context).await?;

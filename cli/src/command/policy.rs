@@ -35,7 +35,9 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_records::changes::ChangeAssembler;
 use mintmark_records::format::FORMAT_NEWEST;
 use mintmark_runtime::hardening::limit_memory_and_cpu;
+use mintmark_verifier::dropped::warn_of_dropped_events;
 use mintmark_verifier::search::read_leaves_between;
+use mintmark_verifier::server::audit_client;
 use tonic::{Code, Response};
 
 /// Limits on evaluating a policy: memory in bytes and CPU time in seconds.
@@ -257,6 +259,7 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
         Ok(())
     })
     .await?;
+    warn_of_dropped_events(&audit_client(&channel), args.since.resolve(now)).await?;
     assembler.finish().into_iter().for_each(add);
     if partial > 0 {
         print_note(&format!(

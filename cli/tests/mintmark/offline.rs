@@ -9,7 +9,10 @@
     reason = "tests"
 )]
 
+mod archive;
+mod dropped;
 mod log;
+mod newer;
 mod site;
 
 use std::path::Path;

@@ -6,7 +6,9 @@ use std::ops::Range;
 use mintmark_client::BoxFuture;
 use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
+use mintmark_verifier::dropped::DroppedEvents;
 use mintmark_verifier::search::read_leaves_between;
+use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::access::{list_access, operator_names};
@@ -55,6 +57,11 @@ impl Assessment {
                 Ok(())
             })
             .await?;
+            if let Some(dropped) =
+                DroppedEvents::since(&audit_client(channel), period.start).await?
+            {
+                history.exclude(dropped);
+            }
             let prover = LogProver::connect(channel).await?;
             let cluster = facts.cluster_wide.as_ref();
             let development = cluster.map(|cluster| cluster.settings().development);

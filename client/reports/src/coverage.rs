@@ -1,17 +1,17 @@
 //! Determines which part of a requested period the audit log covers, and why the rest is missing.
 
 use std::ops::Range;
+use std::time::Duration;
 
-use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_html::text::count;
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest, TailRequest};
+use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
 use mintmark_records::erased::LOST_LEAF_ACTION;
-use mintmark_verifier::leaf::read_leaf_at;
+use mintmark_verifier::dropped::DroppedEvents;
 use mintmark_verifier::search::search_leaves;
-use mintmark_verifier::server::audit_client;
+use mintmark_verifier::server::{audit_client, fetch_log_info, first_event_time};
 use tonic::transport::Channel;
 
 use super::document::CoveredPeriod;
@@ -20,8 +20,10 @@ use super::facts::ClusterFacts;
 /// The range that the audit log covers, and any gaps.
 #[derive(Debug, Default)]
 pub struct LogHistory {
-    /// The time of the first event that the caller may read.
+    /// The time of the first event that the caller may read, or of any event before the requested period.
     begins_at: Option<Timestamp>,
+    /// The index of the first available event, if events of the period may have been dropped.
+    dropped_before: Option<u64>,
     /// The periods that restores may have removed from the log.
     restores: Vec<Range<Timestamp>>,
     /// Whether the cluster is running on old data and waiting for an operator to confirm the restore.
@@ -39,8 +41,15 @@ impl LogHistory {
         facts: &ClusterFacts,
         channel: &Channel,
     ) -> Result<Self, Failure> {
+        let client = audit_client(channel);
+        let info = fetch_log_info(&client, Consistency::default()).await?;
+        // A report on the local events must not depend on the archive.
+        let mut begins_at = first_event_time(&client, info.first_local).await?;
+        if info.first_available < info.first_local && begins_at.is_none_or(|local| local > since) {
+            begins_at = first_event_time(&client, info.first_available).await?;
+        }
         let mut history = Self {
-            begins_at: first_event_time(0, channel).await?,
+            begins_at,
             is_scoped: facts.cluster_wide.is_none(),
             ..Self::default()
         };
@@ -55,8 +64,7 @@ impl LogHistory {
             ..SearchRequest::default()
         };
         let mut epochs = Vec::new();
-        let client = audit_client(channel);
-        search_leaves(client, query, Consistency::default(), |leaf| {
+        search_leaves(client.clone(), query, Consistency::default(), |leaf| {
             epochs.extend((leaf.decision != "denied").then_some((leaf.index, leaf.time_ms)));
             Ok(())
         })
@@ -71,11 +79,23 @@ impl LogHistory {
         }
         for (index, time_ms) in epochs {
             let to = Timestamp::from_unix_millis(time_ms);
-            let from = first_event_time(index.saturating_sub(1), channel).await?;
+            let previous = index.saturating_sub(1).max(info.first_available);
+            let from = first_event_time(&client, previous).await?;
             history.restores.push(from.unwrap_or(to)..to);
         }
         history.restores.sort_by_key(|lost| lost.end);
         Ok(history)
+    }
+
+    /// Excludes the time of the dropped events from the covered period.
+    pub fn exclude(&mut self, dropped: DroppedEvents) {
+        self.dropped_before = Some(dropped.first_available);
+        // Reports show whole seconds, and the second of the first available event may have had dropped events too.
+        self.begins_at = dropped.until.map(|until| {
+            until
+                .floor_to_second()
+                .saturating_add(Duration::from_secs(1))
+        });
     }
 
     /// Records an event from the requested period.
@@ -114,6 +134,9 @@ impl LogHistory {
                 "{log} begins at {}. This report has no evidence for the time before that.",
                 first.floor_to_second()
             ));
+        }
+        if let Some(first) = self.dropped_before {
+            warnings.push(format!("The cluster dropped the audit events before event {first}, so the figures omit them."));
         }
         if period.end > now {
             warnings.push(format!(
@@ -159,27 +182,6 @@ impl LogHistory {
     }
 }
 
-/// Returns the time of the first readable event at or after index `start`.
-async fn first_event_time(start: u64, channel: &Channel) -> Result<Option<Timestamp>, Failure> {
-    let request = TailRequest {
-        start,
-        ..TailRequest::default()
-    };
-    let mut client = audit_client(channel);
-    let mut stream = send_request("read the log", client.tail(request)).await?;
-    let failed = |status| Failure::from_status("read the log", &status);
-    while let Some(message) = stream.message().await.map_err(failed)? {
-        for (index, bytes) in (message.first_index..).zip(&message.leaves) {
-            let leaf = read_leaf_at(index, bytes)?;
-            // A lost event has no timestamp of its own.
-            if leaf.action != LOST_LEAF_ACTION {
-                return Ok(Some(Timestamp::from_unix_millis(leaf.time_ms)));
-            }
-        }
-    }
-    Ok(None)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -220,6 +222,19 @@ mod tests {
         check(&log, 0..5, None, &["no part", "begins at"]);
         check(&log, 50..200, Some(50..100), &["has not ended"]);
         check(&log, 150..200, None, &["no part", "has not ended"]);
+    }
+
+    #[test]
+    fn a_dropped_period_is_not_covered() {
+        let mut log = log_since_day_10();
+        let until = Some(day(30).saturating_sub(Duration::from_millis(300)));
+        log.exclude(DroppedEvents {
+            first_available: 512,
+            until,
+        });
+        let dropped = "dropped the audit events before event 512";
+        check(&log, 20..50, Some(30..50), &["begins at", dropped]);
+        check(&log, 20..30, None, &["no part", "begins at", dropped]);
     }
 
     #[test]

@@ -253,15 +253,24 @@ fn retention(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
             _ => format!("for {}", count(seconds / length, unit)),
         }
     };
-    answer(
-        format!(
-            "Issuance events are retained {}, denials {} and changes {}",
-            kept(settings.keep_issuances_seconds),
-            kept(settings.keep_denials_seconds),
-            kept(settings.keep_changes_seconds),
-        ),
-        None,
-    )
+    let mut summary = format!(
+        "Issuance events are retained {}, denials {} and changes {}",
+        kept(settings.keep_issuances_seconds),
+        kept(settings.keep_denials_seconds),
+        kept(settings.keep_changes_seconds)
+    );
+    if settings.keep_local_seconds > 0 {
+        let window = kept(settings.keep_local_seconds);
+        summary = match settings.drop_unarchived {
+            true => format!(
+                "Servers retain events at most {window}, and then drop those that are not archived, including their hashes"
+            ),
+            false => format!(
+                "{summary}. Servers store events {window}, and the archive stores older events"
+            ),
+        };
+    }
+    answer(summary, None)
 }
 
 fn witnesses(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
@@ -434,6 +443,21 @@ mod tests {
         assert!(gap.contains("incident 7"), "{gap}");
         cluster.incidents[0].closed_at_ms = 2;
         assert_eq!(gaps(&cluster), ["deadlines"]);
+    }
+
+    #[test]
+    fn events_that_may_be_dropped_are_not_reported_as_retained() {
+        let mut cluster = in_order();
+        cluster.status.settings = Some(Settings {
+            keep_local_seconds: 86_400,
+            drop_unarchived: true,
+            ..Settings::default()
+        });
+        let summary = retention(&cluster, NOW).summary;
+        assert!(
+            summary.contains("1 day, and then drop") && !summary.contains("indefinitely"),
+            "{summary}"
+        );
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mintmark_client::BoxFuture;
@@ -12,14 +13,20 @@ use mintmark_client::context::ClientContext;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_records::erased::is_erased;
 use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_PARENT_DIRECTORY, MODE_PUBLIC};
+use mintmark_tlog::checked_tiles::edge_tiles;
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::tile::{TileId, TileLevel, encode_bundle, encode_hashes, tiles_added};
 
-use crate::layout::{CHECKPOINT_PATH, ERASED_SUFFIX, LEAF_BUNDLES_DIR};
-use crate::log_source::{LogFolder, LogSource};
+use crate::dropped::is_absent;
+use crate::layout::{CHECKPOINT_PATH, DROPPED_PATH, ERASED_SUFFIX, LEAF_BUNDLES_DIR};
+use crate::log_source::{LogFolder, LogSource, parse_boundary};
+use crate::server::fetch_log_info;
 use crate::signed_log::{
     LeafContents, MAX_CONCURRENT_FETCHES, SignedLog, tampered_log_error, verify_checkpoint,
 };
+
+const CHECKPOINT_POLLS_MAX: u32 = 20;
+const POLL_DELAY: Duration = Duration::from_millis(250);
 
 /// The state of a copy after an update.
 #[derive(Debug)]
@@ -27,6 +34,8 @@ pub struct LogCopy {
     pub origin: String,
     pub leaves: u64,
     pub new_leaves: u64,
+    /// The copy lacks earlier events, because the cluster had dropped them.
+    pub first_available: u64,
     /// Whether the copy has the events as well as their hashes.
     pub with_leaves: bool,
 }
@@ -45,8 +54,12 @@ pub fn copy_log<'a>(
             disk: Arc::clone(&context.host.disk),
             path: directory.to_owned(),
         };
-        let mut log = SignedLog::open(source, verifier).await?;
-        let before = check_older(&folder, &log, verifier).await?;
+        let mut log = open_with_latest_drop(source, verifier).await?;
+        let before = check_older(&folder, &mut log, verifier).await?;
+        if before == 0 && log.size() > 0 {
+            // This avoids listing the dropped tiles.
+            log.next_available(0).await?;
+        }
         let has_leaves = folder.disk.exists(&directory.join(LEAF_BUNDLES_DIR));
         let copier = LogCopier {
             with_leaves: with_leaves || has_leaves.unwrap_or(false),
@@ -54,20 +67,48 @@ pub fn copy_log<'a>(
             context,
         };
         copier.write_tiles(&mut log).await?;
+        let first_new = before.max(log.first_available());
+        if first_new > before {
+            copier.write(DROPPED_PATH, format!("{first_new}\n").as_bytes())?;
+        }
         copier.write(CHECKPOINT_PATH, log.note.as_bytes())?;
         Ok(LogCopy {
             origin: log.checkpoint.origin.clone(),
             leaves: log.size(),
-            new_leaves: log.size().saturating_sub(before),
+            new_leaves: log.size().saturating_sub(first_new),
+            first_available: parse_boundary(copier.folder.read(DROPPED_PATH)?),
             with_leaves: copier.with_leaves,
         })
     })
 }
 
+/// Opens the log. If a server has dropped events, waits briefly for a checkpoint that includes the record of the drop,
+/// without which the copy would not verify until its next update.
+async fn open_with_latest_drop<'a>(
+    source: &'a LogSource,
+    verifier: &NoteVerifier,
+) -> Result<SignedLog<'a>, Failure> {
+    let (mut boundary, mut needed, mut polls) = (0, 0, 0);
+    loop {
+        let log = SignedLog::open(source, verifier).await?;
+        if let LogSource::Server(client, consistency) = source
+            && log.first_available() > boundary
+        {
+            let info = fetch_log_info(client, *consistency).await?;
+            (boundary, needed) = (info.first_available, info.size);
+        }
+        if log.size() >= needed || polls == CHECKPOINT_POLLS_MAX {
+            return Ok(log);
+        }
+        polls += 1;
+        tokio::time::sleep(POLL_DELAY).await;
+    }
+}
+
 /// Verifies that the log extends the copy already in the directory, and returns the size of that copy.
 async fn check_older(
     folder: &LogFolder,
-    log: &SignedLog<'_>,
+    log: &mut SignedLog<'_>,
     verifier: &NoteVerifier,
 ) -> Result<u64, Failure> {
     let Some(older) = folder.read(CHECKPOINT_PATH)? else {
@@ -102,7 +143,8 @@ impl LogCopier<'_> {
     /// Writes the missing tiles.
     async fn write_tiles(&self, log: &mut SignedLog<'_>) -> Result<(), Failure> {
         let size = log.size();
-        let absent: Vec<TileId> = tiles_added(0, size)
+        let absent: Vec<TileId> = tiles_added(log.first_available(), size)
+            .chain(edge_tiles(size))
             .filter(|id| id.level != TileLevel::Entries || self.with_leaves)
             .filter(|id| !self.has(*id))
             .collect();
@@ -150,8 +192,13 @@ impl LogCopier<'_> {
         .await?;
         for id in absent {
             if let TileLevel::Hashes(level @ 1..) = id.level {
-                let tile = log.tile(level, id.index).await?;
-                self.write(&id.to_string(), &encode_hashes(tile))?;
+                let (height, first, width) = id.node_range();
+                let is_dropped =
+                    first.saturating_add(width.into()) <= log.first_available() >> height;
+                match log.tile(level, id.index).await {
+                    Err(failure) if is_dropped && is_absent(&failure) => {}
+                    tile => self.write(&id.to_string(), &encode_hashes(tile?))?,
+                }
             }
         }
         let log = &*log;

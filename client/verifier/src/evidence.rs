@@ -42,6 +42,9 @@ pub struct EvidenceManifest {
     pub from: u64,
     /// Number of leaves.
     pub leaves: u64,
+    /// Whether the cluster had dropped the events before `from`, some of which may belong to the period.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_drop: bool,
     /// Start of the exported period.
     pub since: String,
     /// End of the exported period, exclusive.
@@ -63,6 +66,7 @@ impl EvidenceManifest {
             vkey: verifier.to_string(),
             from: range.start,
             leaves: range.end.saturating_sub(range.start),
+            follows_drop: false,
             since: period.start.to_string(),
             until: period.end.to_string(),
             made_at: made_at.to_string(),
@@ -134,6 +138,10 @@ impl Evidence {
     pub fn range(&self) -> Range<u64> {
         let from = self.manifest.from;
         from..from.saturating_add(self.manifest.leaves)
+    }
+
+    pub fn follows_drop(&self) -> bool {
+        self.manifest.follows_drop
     }
 
     pub fn incident_document(&self) -> Option<&str> {

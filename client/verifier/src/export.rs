@@ -21,19 +21,45 @@ use crate::signed_log::{LeafContents, SignedLog, tampered_log_error};
 /// Maximum number of leaves per file. This amounts to about 200 MB, all of which is read into memory at once.
 const LEAVES_MAX: u64 = 400_000;
 
-/// Returns the indexes of the leaves in a period, and the files that contain those leaves and their proofs.
+/// The available leaves of a period.
+#[derive(Debug)]
+pub struct CollectedPeriod {
+    pub range: Range<u64>,
+    /// The leaves and their proofs.
+    pub files: FilesByName,
+    /// Whether earlier events of the period may have been dropped.
+    pub follows_drop: bool,
+}
+
 pub fn collect_period<'a>(
     source: &'a LogSource,
     verifier: &'a NoteVerifier,
     period: Range<Timestamp>,
-) -> BoxFuture<'a, Result<(Range<u64>, FilesByName), Failure>> {
+) -> BoxFuture<'a, Result<CollectedPeriod, Failure>> {
     Box::pin(async move {
         let mut log = SignedLog::open(source, verifier).await?;
         let start = first_leaf_since(&mut log, period.start).await?;
-        let range = start..first_leaf_since(&mut log, period.end).await?.max(start);
-        check_count(range.end.saturating_sub(range.start))?;
-        let files = part_of_log(&mut log, &range).await?;
-        Ok((range, files))
+        let end = first_leaf_since(&mut log, period.end).await?;
+        let mut range = start..end.max(start);
+        loop {
+            let dropped = log.dropped_tiles.clone();
+            // The leaves of a file are consecutive, so it starts after a gap.
+            let follows_drop = !dropped.is_empty()
+                && start <= log.first_available()
+                && dropped.start < range.end.div_ceil(TILE_WIDTH);
+            if follows_drop {
+                range = log.first_available()..end.max(log.first_available());
+            }
+            check_count(range.end.saturating_sub(range.start))?;
+            let files = part_of_log(&mut log, &range).await;
+            if log.dropped_tiles == dropped {
+                return files.map(|files| CollectedPeriod {
+                    range,
+                    files,
+                    follows_drop,
+                });
+            }
+        }
     })
 }
 

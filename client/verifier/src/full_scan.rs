@@ -13,7 +13,7 @@ use mintmark_events::query::LeafQuery;
 use mintmark_proto::mintmark::audit::v1 as wire;
 
 use crate::leaf;
-use crate::server::Client;
+use crate::server::{Client, fetch_log_info};
 
 /// A trait object, so that a search is compiled once and not for each caller.
 pub type OnLeaf<'a> = &'a mut (dyn FnMut(wire::Leaf) -> Result<(), Failure> + Send);
@@ -28,16 +28,14 @@ pub fn scan_leaves(
     Box::pin(async move {
         let (limit, from_end) = (query.limit, query.from_end);
         let query = LeafQuery::from(query);
-        let request = wire::GetLogInfoRequest {};
-        let info = consistency
-            .send_request("read the log", request, |request| {
-                client.get_log_info(request)
-            })
-            .await?;
-        let start = match query.since_ms() {
-            i64::MIN => 0,
-            since => first_since(&mut client, since, info.size).await?,
-        };
+        let info = fetch_log_info(&client, consistency).await?;
+        let since = query.since_ms();
+        let mut start = first_since(&mut client, since, info.first_local..info.size).await?;
+        // Read the archive only if the period may begin before the local events.
+        if start == info.first_local && !query.request().local_only {
+            start = first_since(&mut client, since, info.first_available..start).await?;
+        }
+        let mut time_ms = since.max(0);
         if start >= info.size {
             return Ok(());
         }
@@ -46,8 +44,13 @@ pub fn scan_leaves(
         let request = range(start, info.size.saturating_sub(start));
         let mut stream = send_request("read the log", client.tail(request)).await?;
         while let Some(message) = next(&mut stream).await? {
-            for (index, bytes) in (message.first_index..).zip(&message.leaves) {
-                let leaf = leaf::read_leaf_at(index, bytes)?;
+            for leaf in leaf::read_streamed_leaves(&message) {
+                let mut leaf = leaf?;
+                // Without a time, the leaf would be silently omitted from every period.
+                if leaf::is_undecoded(&leaf) {
+                    leaf.time_ms = time_ms;
+                }
+                time_ms = leaf.time_ms;
                 if leaf.time_ms >= query.until_ms() || left == 0 {
                     return last.into_iter().try_for_each(on_leaf);
                 }
@@ -83,13 +86,15 @@ async fn next(
     message.map_err(|e| Failure::from_status("read the log", &e))
 }
 
-/// Returns the index of the first leaf at or after `time`, or `size` if there is none.
-async fn first_since(client: &mut Client, time: i64, size: u64) -> Result<u64, Failure> {
-    let (mut low, mut high) = (0, size);
-    while low < high {
+/// Returns the index of the first leaf at or after `time`, or the end of the range if there is none.
+async fn first_since(client: &mut Client, time: i64, indexes: Range<u64>) -> Result<u64, Failure> {
+    let (mut low, mut high) = (indexes.start, indexes.end);
+    while low < high && time != i64::MIN {
         let middle = low.midpoint(high);
         match first_seen(client, middle..high).await? {
-            Some(leaf) if leaf.time_ms < time => low = leaf.index.saturating_add(1),
+            Some(leaf) if leaf.time_ms < time && !leaf::is_undecoded(&leaf) => {
+                low = leaf.index.saturating_add(1)
+            }
             _ => high = middle,
         }
     }
@@ -107,8 +112,8 @@ async fn first_seen(
         let request = range(indexes.start, limit);
         let mut stream = send_request("read the log", client.tail(request)).await?;
         let message = next(&mut stream).await?.unwrap_or_default();
-        if let Some(bytes) = message.leaves.first() {
-            return leaf::read_leaf_at(message.first_index, bytes).map(Some);
+        if let Some(leaf) = leaf::read_streamed_leaves(&message).next() {
+            return leaf.map(Some);
         }
     }
     Ok(None)

@@ -10,13 +10,13 @@ use mintmark_records::erased::LOST_LEAF_ACTION;
 use mintmark_records::leaf::DECISION_DENIED;
 
 use crate::search::{search_leaves, search_leaves_with_notice};
-use crate::server::Client;
+use crate::server::{Client, fetch_log_info};
 
 const ISSUANCE_ACTIONS: [&str; 2] = ["x509.issue", "jwt.issue"];
 /// Maximum number of events to examine when searching for the first issued SVID.
 const REFUSALS_MAX: u64 = 1000;
 /// Very few SVIDs have a longer TTL.
-const LONGEST_EXPECTED_TTL: Duration = Duration::from_secs(30 * 86_400);
+pub const LONGEST_EXPECTED_TTL: Duration = Duration::from_secs(30 * 86_400);
 
 /// An issued SVID and its holder.
 #[derive(Debug)]
@@ -77,8 +77,16 @@ pub async fn find_held_svids(
     Ok(held)
 }
 
-/// Returns true if any event refers to this ID.
-pub async fn is_named(client: Client, id: &str, consistency: Consistency) -> Result<bool, Failure> {
+/// Returns true if any event refers to this ID, or if events have left the servers: a hint does not justify a scan
+/// of the whole archive.
+pub async fn may_be_named(
+    client: Client,
+    id: &str,
+    consistency: Consistency,
+) -> Result<bool, Failure> {
+    if fetch_log_info(&client, consistency).await?.first_local > 0 {
+        return Ok(true);
+    }
     let query = wire::SearchRequest {
         spiffe_id: id.to_owned(),
         limit: 1,
@@ -101,6 +109,9 @@ pub async fn may_be_incomplete(
     consistency: Consistency,
 ) -> Result<bool, Failure> {
     let mut is_incomplete = false;
+    let info = fetch_log_info(&client, consistency).await?;
+    // Avoid scanning an archive that has neither erased nor lost events.
+    let local_only = info.archive_erased_end <= info.first_available;
     // Events are erased oldest first, so checking the first issued SVID is enough. Denials have their own retention
     // period, and any event may be lost.
     for actions in [&ISSUANCE_ACTIONS[..], &[LOST_LEAF_ACTION]] {
@@ -109,6 +120,7 @@ pub async fn may_be_incomplete(
             since_ms: at.saturating_sub(LONGEST_EXPECTED_TTL).unix_millis(),
             until_ms: at.unix_millis(),
             limit: REFUSALS_MAX,
+            local_only,
             ..wire::SearchRequest::default()
         };
         let (mut is_seen, mut examined) = (false, 0_u64);

@@ -7,25 +7,32 @@ use mintmark_tlog::tile::TILE_WIDTH;
 use crate::leaf;
 use crate::signed_log::{LeafContents, SignedLog};
 
-/// Returns the index of the first leaf at or after `time`, or the size of the log if there is none.
+/// Returns the index of the first available leaf at or after `time`, or the size of the log if there is none.
 pub async fn first_leaf_since(log: &mut SignedLog<'_>, time: Timestamp) -> Result<u64, Failure> {
     let (mut low, mut high) = (0, log.tile_count());
     // Compare each tile by its last leaf.
     let mut first = log.size();
     while low < high {
-        let middle = low.midpoint(high);
-        let mut fitting = None;
+        // Start with a server's oldest local tile, so that a recent time does not depend on the archive.
+        let middle = match log.first_local_tile {
+            local if low < local && local < high => local,
+            _ => low.midpoint(high),
+        };
+        let (mut fitting, mut has_earlier) = (None, false);
         log.read([middle], LeafContents::Required, |stretch| {
             for (index, bytes) in stretch.leaves() {
-                if leaf::read_leaf_at(index, bytes)?.time_ms >= time.unix_millis() {
+                let leaf = leaf::read_hashed_leaf(index, bytes)?;
+                if leaf.time_ms >= time.unix_millis() {
                     fitting = Some(index);
                     break;
                 }
+                has_earlier |= !leaf::is_undecoded(&leaf);
             }
             Ok(())
         })
         .await?;
         match fitting {
+            Some(index) if has_earlier => return Ok(index),
             Some(index) => {
                 first = index;
                 high = middle;

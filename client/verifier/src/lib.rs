@@ -8,7 +8,9 @@
 )]
 
 mod archive;
+mod archived_log;
 pub mod copy;
+pub mod dropped;
 pub mod evidence;
 pub mod export;
 mod full_scan;

@@ -1,4 +1,4 @@
-//! Sources of a log: a server, a web server, a directory or in-memory files.
+//! Sources of a log: a server, a web server, a directory, an archive or in-memory files.
 //!
 //! Responses are bounded in size but not yet verified; `signed_log` verifies them.
 
@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mintmark_archive::{ArchiveUrl, ArchivedLog};
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
@@ -16,7 +18,8 @@ use mintmark_tlog::Hash;
 use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel, decode_bundle, decode_hashes};
 use rustls_pki_types::CertificateDer;
 
-use crate::layout::{CHECKPOINT_PATH, ERASED_SUFFIX};
+use crate::archived_log::{is_archive, open_archive, parse_location, unreachable_error};
+use crate::layout::{CHECKPOINT_PATH, DROPPED_PATH, ERASED_SUFFIX};
 use crate::server::Client;
 use crate::web_log::WebLog;
 
@@ -29,6 +32,8 @@ pub enum LogSource {
     Web(WebLog),
     /// A directory in the same layout.
     Folder(LogFolder),
+    /// A cluster's archive, and its location.
+    Archive(ArchivedLog, String),
     /// Files in memory, by path.
     InMemoryFiles(BTreeMap<String, Vec<u8>>),
 }
@@ -53,30 +58,53 @@ impl LogFolder {
     }
 }
 
+/// Parses the file at [`DROPPED_PATH`]. A missing or malformed file declares nothing.
+pub(crate) fn parse_boundary(file: Option<Vec<u8>>) -> u64 {
+    let file = file.unwrap_or_default();
+    String::from_utf8_lossy(&file).trim().parse().unwrap_or(0)
+}
+
 fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
     let what = format!("cannot read {}", path.display());
     Failure::new("MM-3003", Exit::Usage, what).with_cause(error)
 }
 
-pub(crate) fn missing_file_error(log_location: &str, name: &str) -> Failure {
-    let what = format!("{log_location} has no {name}");
-    Failure::new("MM-3504", Exit::NotFound, what)
+pub(crate) fn missing_file_error(source: &LogSource, name: &str) -> Failure {
+    let what = format!("{} has no {name}", source.display_name());
+    let failure = Failure::new("MM-3504", Exit::NotFound, what);
+    match source {
+        LogSource::Archive(..) => failure.with_next_step(
+            "run `mintmark doctor` on a server; if the archive has lost the object, restore it from a replica or an earlier version",
+        ),
+        _ => failure,
+    }
 }
 
 impl LogSource {
-    /// Opens the log at a URL or in a directory. `roots` replaces the system roots for HTTPS.
-    pub fn open(
-        url_or_path: &str,
+    /// Opens the log named `origin` at a URL or in a directory. `roots` replaces the system roots for HTTPS.
+    pub fn open<'a>(
+        url_or_path: &'a str,
+        origin: &'a str,
         roots: Option<Vec<CertificateDer<'static>>>,
-        host: &Host,
-    ) -> Result<Self, Failure> {
-        if url_or_path.starts_with("http://") || url_or_path.starts_with("https://") {
-            return Ok(Self::Web(WebLog::parse(url_or_path, roots, host)?));
-        }
-        Ok(Self::Folder(LogFolder {
-            disk: Arc::clone(&host.disk),
-            path: PathBuf::from(url_or_path),
-        }))
+        host: &'a Host,
+    ) -> BoxFuture<'a, Result<Self, Failure>> {
+        Box::pin(async move {
+            if url_or_path.starts_with("http://") || url_or_path.starts_with("https://") {
+                return Ok(Self::Web(WebLog::parse(url_or_path, roots, host)?));
+            }
+            Ok(match parse_location(url_or_path)? {
+                ArchiveUrl::Directory(path) if !is_archive(&path, host) => {
+                    Self::Folder(LogFolder {
+                        disk: Arc::clone(&host.disk),
+                        path,
+                    })
+                }
+                url => Self::Archive(
+                    open_archive(url, origin, host).await?,
+                    url_or_path.to_owned(),
+                ),
+            })
+        })
     }
 
     pub fn display_name(&self) -> String {
@@ -84,6 +112,7 @@ impl LogSource {
             Self::Server(..) => "the server".to_owned(),
             Self::Web(site) => site.to_string(),
             Self::Folder(folder) => folder.path.display().to_string(),
+            Self::Archive(_, location) => location.clone(),
             Self::InMemoryFiles(_) => "the file".to_owned(),
         }
     }
@@ -109,6 +138,10 @@ impl LogSource {
             }
             Self::Web(site) => site.get(name).await,
             Self::Folder(folder) => folder.read(name),
+            Self::Archive(log, location) => match log.read(name).await {
+                Ok(content) => Ok(content.map(Vec::from)),
+                Err(error) => Err(unreachable_error(location, &error)),
+            },
             Self::InMemoryFiles(files) => Ok(files.get(name).cloned()),
         }
     }
@@ -116,14 +149,14 @@ impl LogSource {
     /// Fetches the latest checkpoint as a signed note.
     pub(crate) async fn checkpoint(&self) -> Result<String, Failure> {
         let note = self.get(CHECKPOINT_PATH).await?;
-        let note = note.ok_or_else(|| missing_file_error(&self.display_name(), CHECKPOINT_PATH))?;
+        let note = note.ok_or_else(|| missing_file_error(self, CHECKPOINT_PATH))?;
         Ok(String::from_utf8_lossy(&note).into_owned())
     }
 
     /// Fetches the hashes of a tile, falling back to the full tile if the partial tile has been removed.
     pub(crate) async fn fetch_hashes(&self, id: TileId) -> Result<Vec<Hash>, Failure> {
         let tile = self.get_tile_or_full(id).await?;
-        let tile = tile.ok_or_else(|| missing_file_error(&self.display_name(), &id.to_string()))?;
+        let tile = tile.ok_or_else(|| missing_file_error(self, &id.to_string()))?;
         let hashes = decode_hashes(&tile).unwrap_or_default();
         Ok(hashes.iter().take(id.width.into()).copied().collect())
     }
@@ -153,13 +186,27 @@ impl LogSource {
     pub(crate) async fn is_marked_erased(&self, entry_tile: TileId) -> Result<bool, Failure> {
         let marker = format!("{entry_tile}{ERASED_SUFFIX}");
         match self {
-            Self::Server(..) => Ok(false),
+            Self::Server(..) | Self::Archive(..) => Ok(false),
             Self::Web(site) => {
                 Ok(site.is_gone(&entry_tile.to_string()).await?
                     || site.get(&marker).await?.is_some())
             }
             Self::Folder(folder) => Ok(folder.read(&marker)?.is_some()),
             Self::InMemoryFiles(files) => Ok(files.contains_key(&marker)),
+        }
+    }
+
+    /// Returns the index below which a source of hashes declares its absent tiles as dropped, or 0.
+    pub(crate) async fn declared_boundary(&self, absent_tile: u64) -> Result<u64, Failure> {
+        let id = TileId {
+            level: TileLevel::Hashes(0),
+            index: absent_tile,
+            width: TILE_WIDTH as u16,
+        };
+        match self {
+            Self::Web(site) if site.is_gone(&id.to_string()).await? => Ok(u64::MAX),
+            Self::Web(_) | Self::Folder(_) => Ok(parse_boundary(self.get(DROPPED_PATH).await?)),
+            Self::Server(..) | Self::Archive(..) | Self::InMemoryFiles(_) => Ok(0),
         }
     }
 

@@ -1,11 +1,14 @@
 //! Recognizes audit events that a newer release wrote.
 //!
-//! Such an event is the canonical encoding of the known fields, with unknown fields in between. This only tells it from
-//! a malformed event: like any other event, it is authenticated by the hash of all its bytes.
+//! Such an event has a higher version, or is the canonical encoding of the known fields with unknown fields in between.
+//! This only tells it from a malformed event: like any other event, it is authenticated by the hash of all its bytes.
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+/// The highest version of an event that this release understands.
+pub(crate) const KNOWN_VERSION: u32 = 1;
 
 /// Decodes the known fields of a newer leaf, and keeps its bytes in `newer_encoding`.
 pub(crate) fn decode_newer_leaf(bytes: &[u8]) -> Option<Leaf> {
@@ -14,7 +17,7 @@ pub(crate) fn decode_newer_leaf(bytes: &[u8]) -> Option<Leaf> {
     let is_hashed = leaf.version > 0 && leaf.erased_sha256.is_empty();
     let is_newer = is_hashed
         && leaf.newer_encoding.is_empty()
-        && only_adds_fields(bytes, &leaf.encode_to_vec());
+        && (leaf.version > KNOWN_VERSION || only_adds_fields(bytes, &leaf.encode_to_vec()));
     is_newer.then(|| Leaf {
         newer_encoding: bytes.to_vec(),
         ..leaf

@@ -17,6 +17,7 @@ use mintmark_tlog::offline::OfflineProof;
 use mintmark_tlog::tile::TILE_WIDTH;
 use mintmark_tlog::{Checkpoint, leaf_hash};
 
+use crate::dropped::dropped_error;
 use crate::full_scan::OnLeaf;
 use crate::log_source::LogSource;
 use crate::logged_svid::LoggedSvid;
@@ -83,7 +84,11 @@ pub fn verify_proof(
     let checkpoint = verified
         .map_err(|e| tampered_log_error(format!("{name} proves nothing")).with_cause(&e))?;
     let witnesses = quorum.check(&proof.checkpoint, verifier)?;
-    let leaf = leaf::read_leaf_at(proof.index, &proof.extra)?;
+    let leaf = leaf::read_hashed_leaf(proof.index, &proof.extra)?;
+    if svid.is_some() && leaf::is_undecoded(&leaf) {
+        let what = format!("{name} is valid, but its event cannot be compared with the SVID");
+        return Err(leaf::undecoded_error(what));
+    }
     if let Some(svid) = svid.filter(|svid| !svid.is_recorded_in(&leaf)) {
         let what = format!(
             "{name} is not a proof for the SVID in {}",
@@ -105,6 +110,10 @@ pub struct VerifiedLog {
     pub checkpoint: Checkpoint,
     pub from: u64,
     pub checked: u64,
+    /// The index of the first event after the dropped ones, or 0 if none of the requested events was dropped.
+    pub first_available: u64,
+    /// Whether a verified event records the drop. A source of hashes can only declare it.
+    pub drop_verified: bool,
     pub with_leaves: bool,
     /// Number of leaves for which only the hash could be verified.
     pub only_hashes: u64,
@@ -131,19 +140,10 @@ pub fn verify_log<'a>(
         log.available_leaves = held.clone();
         let witnesses = quorum.check(&log.note, verifier)?;
         if let Some(file) = options.seen {
-            check_seen(&log, file, verifier, context).await?;
+            check_seen(&mut log, file, verifier, context).await?;
         }
         let size = log.size().min(held.end);
-        let from = options.from.unwrap_or(held.start);
-        if from < held.start || (from >= size && options.from.is_some()) {
-            let what = format!("event {from} is not in {}", source.display_name());
-            return Err(
-                Failure::new("MM-3504", Exit::NotFound, what).with_next_step(format!(
-                    "choose an index that is at least {} and less than {size}",
-                    held.start
-                )),
-            );
-        }
+        let from = first_to_verify(&mut log, source, options.from, held.start..size).await?;
         let end = size.min(from.saturating_add(options.limit.unwrap_or(u64::MAX)));
         let tiles = match from < end {
             true => from / TILE_WIDTH..end.div_ceil(TILE_WIDTH),
@@ -155,12 +155,17 @@ pub fn verify_log<'a>(
             _ => LeafContents::IfAvailable,
         };
         let (mut read, mut newer, mut has_incident) = (0_u64, 0_u64, false);
+        let mut checked = 0_u64;
         log.read(tiles, wanted, |tile| {
+            let first = tile.tile_index.saturating_mul(TILE_WIDTH);
+            checked += end
+                .min(first.saturating_add(TILE_WIDTH))
+                .saturating_sub(first.max(from));
             for (index, bytes) in tile.leaves() {
                 if !(from..end).contains(&index) {
                     continue;
                 }
-                let leaf = leaf::read_leaf_at(index, bytes)?;
+                let leaf = leaf::read_hashed_leaf(index, bytes)?;
                 read = read.saturating_add(u64::from(!is_erased(bytes)));
                 newer += u64::from(!leaf.newer_encoding.is_empty());
                 has_incident |= expected.is_of_incident(&leaf);
@@ -182,9 +187,11 @@ pub fn verify_log<'a>(
         Ok(VerifiedLog {
             checkpoint: log.checkpoint.clone(),
             from,
-            checked: end.saturating_sub(from),
+            checked,
+            first_available: log.first_available(),
+            drop_verified: log.verified_boundary.is_some(),
             with_leaves: read > 0,
-            only_hashes: end.saturating_sub(from).saturating_sub(read),
+            only_hashes: checked.saturating_sub(read),
             newer,
             incident: has_incident,
             witnesses,
@@ -192,9 +199,40 @@ pub fn verify_log<'a>(
     })
 }
 
+/// Returns the requested index or, by default, the first one in `held` that was not dropped.
+async fn first_to_verify(
+    log: &mut SignedLog<'_>,
+    source: &LogSource,
+    requested: Option<u64>,
+    held: Range<u64>,
+) -> Result<u64, Failure> {
+    let Some(from) = requested else {
+        return match held.is_empty() {
+            true => Ok(held.start),
+            false => log.next_available(held.start).await,
+        };
+    };
+    let what = format!("event {from} is not in {}", source.display_name());
+    let choose = |first| {
+        format!(
+            "choose an index that is at least {first} and less than {}",
+            held.end
+        )
+    };
+    if !held.contains(&from) {
+        return Err(
+            Failure::new("MM-3504", Exit::NotFound, what).with_next_step(choose(held.start))
+        );
+    }
+    match log.next_available(from).await? {
+        first if first > from => Err(dropped_error(what, first).with_next_step(choose(first))),
+        _ => Ok(from),
+    }
+}
+
 /// Verifies that the log extends the previously saved checkpoint, if there is one.
 async fn check_seen(
-    log: &SignedLog<'_>,
+    log: &mut SignedLog<'_>,
     file: &Path,
     verifier: &NoteVerifier,
     context: &ClientContext,

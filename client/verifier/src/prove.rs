@@ -17,11 +17,13 @@ use mintmark_tlog::offline::OfflineProof;
 use mintmark_tlog::tile::TILE_WIDTH;
 use tonic::transport::Channel;
 
+use crate::dropped::dropped_error;
 use crate::leaf;
 use crate::leaf_time::first_leaf_since;
 use crate::log_key::fetch_verifier_key;
 use crate::log_source::LogSource;
 use crate::logged_svid::LoggedSvid;
+use crate::newer_leaf::KNOWN_VERSION;
 use crate::server::audit_client;
 use crate::signed_log::{LeafContents, SignedLog, tampered_log_error};
 
@@ -42,9 +44,16 @@ pub fn prove_svid<'a>(
     Box::pin(async move {
         let is_new = now.since(svid.valid_from) < RECENT_SVID_AGE;
         let (mut searched, mut erased) = (0, ErasedLeaves::default());
-        for _ in 0..if is_new { POLLS_MAX } else { 1 } {
+        let mut dropped_before = None;
+        for polls_left in (0..if is_new { POLLS_MAX } else { 1 }).rev() {
             let mut log = SignedLog::open(source, verifier).await?;
-            if let Some((index, leaf)) = find(&mut log, svid, searched, &mut erased).await? {
+            // A new SVID is probably in the next checkpoint, so only the last attempt scans the archive.
+            let scans_archive = polls_left == 0 && log.first_local_tile > 0;
+            if scans_archive {
+                (searched, erased) = (0, ErasedLeaves::default());
+            }
+            let found = find(&mut log, svid, searched, scans_archive, &mut erased).await?;
+            if let Some((index, leaf)) = found {
                 let proof = OfflineProof {
                     extra: leaf,
                     index,
@@ -56,14 +65,23 @@ pub fn prove_svid<'a>(
                     .map_err(|e| tampered_log_error("the proof does not verify").with_cause(&e))?;
                 return Ok(proof);
             }
+            dropped_before = drop_since_issuance(&mut log, svid).await?;
             searched = log.size();
             if is_new {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
+        let what = format!(
+            "cannot determine whether {} is in the log",
+            svid.file.display()
+        );
+        if let Some(first_available) = dropped_before {
+            return Err(dropped_error(what, first_available));
+        }
+        if erased.has_newer {
+            return Err(leaf::undecoded_error(what));
+        }
         if erased.count > 0 {
-            let file = svid.file.display();
-            let what = format!("cannot determine whether {file} is in the log");
             return Err(Failure::new("MM-3504", Exit::NotFound, what)
             .with_reason(format!(
                 "events from the time of its issuance were erased or lost ({} in total); only their hashes remain",
@@ -81,6 +99,25 @@ pub fn prove_svid<'a>(
             false => failure,
         })
     })
+}
+
+/// Returns the index of the first available event if the SVID may have been issued before that event.
+async fn drop_since_issuance(
+    log: &mut SignedLog<'_>,
+    svid: &LoggedSvid,
+) -> Result<Option<u64>, Failure> {
+    if log.first_available() == 0 {
+        return Ok(None);
+    }
+    let mut is_later = false;
+    log.read([log.dropped_tiles.end], LeafContents::Required, |tile| {
+        if let Some((index, bytes)) = tile.leaves().next() {
+            is_later = svid.was_issued_long_after(&leaf::read_hashed_leaf(index, bytes)?);
+        }
+        Ok(())
+    })
+    .await?;
+    Ok((!is_later).then(|| log.first_available()))
 }
 
 /// Returns an inclusion proof for a leaf in the cluster's log, and the log's key. Waits for the next checkpoint if
@@ -106,6 +143,12 @@ pub fn prove_leaf(
                 })
                 .await?;
             }
+            if index < log.first_available() {
+                return Err(dropped_error(
+                    format!("cannot prove event {index}"),
+                    log.first_available(),
+                ));
+            }
             if let Some(leaf) = found {
                 let proof = OfflineProof {
                     extra: leaf,
@@ -129,10 +172,13 @@ struct ErasedLeaves {
     /// Number of lost leaves since the last leaf that has its own timestamp. Lost leaves inherit the timestamp of the
     /// preceding leaf.
     lost: u64,
+    /// Whether a leaf has a version or an encoding in which this release cannot recognize an issuance.
+    has_newer: bool,
 }
 
 impl ErasedLeaves {
     fn see(&mut self, bytes: &[u8], leaf: &Leaf, svid: &LoggedSvid) {
+        self.has_newer |= leaf::is_undecoded(leaf) || leaf.version > KNOWN_VERSION;
         if is_lost_leaf_placeholder(bytes) {
             self.lost = self
                 .lost
@@ -159,18 +205,39 @@ async fn find(
     log: &mut SignedLog<'_>,
     svid: &LoggedSvid,
     searched: u64,
+    scans_archive: bool,
     erased: &mut ErasedLeaves,
 ) -> Result<Option<(u64, Vec<u8>)>, Failure> {
     let (begin, end) = (searched / TILE_WIDTH, log.tile_count());
-    let likely = first_leaf_since(log, svid.valid_from.saturating_sub(SKEW_MAX)).await?;
-    let likely = (likely / TILE_WIDTH).clamp(begin, end);
+    let first = match searched {
+        0 => first_leaf_since(log, svid.valid_from.saturating_sub(SKEW_MAX)).await,
+        _ => Ok(searched),
+    };
+    let likely = match first {
+        // The event may be local. If it is not, the second range reports the archive's outage.
+        Err(failure)
+            if matches!(failure.exit(), Exit::Unavailable | Exit::Timeout)
+                && log.first_local_tile > 0 =>
+        {
+            log.first_local_tile
+        }
+        index => index? / TILE_WIDTH,
+    };
+    let likely = likely.max(begin).min(end);
+    let begin = match scans_archive {
+        true => begin,
+        false => begin.max(log.first_local_tile),
+    };
     // Search the likely range first, then fall back to the unlikely range in case a clock was wrong.
     for tiles in [likely..end, begin..likely] {
         let mut found = None;
         for number in tiles {
+            if log.dropped_tiles.contains(&number) {
+                continue;
+            }
             log.read([number], LeafContents::Required, |tile| {
                 for (index, bytes) in tile.leaves() {
-                    let leaf = leaf::read_leaf_at(index, bytes)?;
+                    let leaf = leaf::read_hashed_leaf(index, bytes)?;
                     if svid.is_recorded_in(&leaf) {
                         found = Some((index, bytes.to_vec()));
                     }

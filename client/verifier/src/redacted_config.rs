@@ -66,6 +66,9 @@ mod tests {
             join = { address = \"ca2:8081\", token = \"secret-1\" }
             [[audit.webhook]]
             url = \"https://secret-2@example.org\"
+            [audit.archive]
+            url = \"s3://secret-4/log\"
+            endpoint = \"https://key:secret-5@example.org\"
             [kek]
             passphrase_env = \"secret-3\"
         ";

@@ -4,10 +4,12 @@
 //! back to scanning the leaves, which yields the same results.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use mintmark_client::BoxFuture;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
 use mintmark_events::query::trim_serial;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::code;
@@ -15,11 +17,14 @@ use mintmark_proto::mintmark::audit::v1 as wire;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::server::{Client, audit_client};
+use crate::server::{Client, audit_client, fetch_log_info};
 use crate::{full_scan, leaf};
 
+/// Delay before a slow search is explained. Searches have no deadline, because a scan of an archive can take hours.
+const SLOW_SEARCH: Duration = Duration::from_secs(5);
+
 /// Actions that are administrative changes rather than routine activity.
-pub const CHANGE_ACTIONS: [&str; 29] = [
+pub const CHANGE_ACTIONS: [&str; 30] = [
     "entry.*",
     "agent.*",
     "token.*",
@@ -35,6 +40,7 @@ pub const CHANGE_ACTIONS: [&str; 29] = [
     "trust-domain-key.*",
     "cluster.*",
     "backup.*",
+    "audit.archive",
     "request.*",
     "approvals.*",
     "authenticator.*",
@@ -91,12 +97,13 @@ pub async fn search_leaves(
     client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
-    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
+    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
 ) -> Result<(), Failure> {
-    search_leaves_with_notice(client, query, consistency, || {}, on_leaf).await
+    search(client, query, consistency, || {}, &mut on_leaf).await
 }
 
-/// Like [`search_leaves`], but calls `before_full_scan` if the search is going to be slow.
+/// Like [`search_leaves`], but calls `before_full_scan` if the server has no index, and explains a slow search of
+/// the archive.
 pub async fn search_leaves_with_notice(
     client: Client,
     query: wire::SearchRequest,
@@ -104,7 +111,37 @@ pub async fn search_leaves_with_notice(
     before_full_scan: fn(),
     mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
 ) -> Result<(), Failure> {
-    search(client, query, consistency, before_full_scan, &mut on_leaf).await
+    let search = search(
+        client.clone(),
+        query,
+        consistency,
+        before_full_scan,
+        &mut on_leaf,
+    );
+    explain_if_slow(client, search).await
+}
+
+fn explain_if_slow(
+    client: Client,
+    mut search: BoxFuture<'_, Result<(), Failure>>,
+) -> BoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let info = async {
+            tokio::time::sleep(SLOW_SEARCH).await;
+            fetch_log_info(&client, Consistency::Local).await
+        };
+        let info = tokio::select! {
+            searched = &mut search => return searched,
+            info = info => info.unwrap_or_default(),
+        };
+        if info.first_available < info.first_local {
+            print_note(&format!(
+                "still searching: the events before event {} are in the archive, which has no index; a shorter period is faster",
+                info.first_local
+            ));
+        }
+        search.await
+    })
 }
 
 fn search(

@@ -1,4 +1,6 @@
-//! Verifies the whole log of a running server.
+//! Verifies the log of a running server, from its first available event.
+//!
+//! Hashes replace the dropped events. They must lead to the signed root, and a later event must record the drop.
 
 use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
@@ -6,13 +8,19 @@ use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_records::erased::{is_erased, is_lost_leaf_placeholder, stored_hash};
+use mintmark_tlog::checked_tiles::edge_tiles;
 use mintmark_tlog::checkpoint::Checkpoint;
+use mintmark_tlog::prefix::TreePrefix;
 use mintmark_tlog::tree::{Frontier, Hash};
 
+use crate::dropped::{describe_drop, is_dropped, recorded_boundary};
 use crate::leaf;
 use crate::log_key::parse_verifier_key;
 use crate::server::Client;
 use crate::witness_quorum::{Cosigner, WitnessQuorum};
+
+/// How often to restart a verification because the cluster dropped events during it.
+const RESTARTS_MAX: u32 = 3;
 
 /// A server's log whose leaves match its checkpoint and its replicated state.
 #[derive(Debug)]
@@ -21,7 +29,10 @@ pub struct VerifiedServerLog {
     pub vkey: String,
     /// False if the key came from the server itself.
     pub vkey_given: bool,
+    /// The size of the tree, including dropped events.
     pub leaves: u64,
+    /// Earlier events were dropped.
+    pub first_available: u64,
     /// Number of leaves for which only the hash could be verified, because they are erased or lost.
     pub only_hashes: u64,
     /// Number of leaves lost to disk corruption.
@@ -36,55 +47,72 @@ pub struct VerifiedServerLog {
 /// Recomputes the tree from all leaves, and checks it against the signed checkpoint and the root reported by the
 /// server.
 pub fn verify_server_log(
-    mut client: Client,
+    client: Client,
     vkey: Option<String>,
     quorum: &WitnessQuorum,
     consistency: Consistency,
 ) -> BoxFuture<'_, Result<VerifiedServerLog, Failure>> {
     Box::pin(async move {
-        let request = wire::GetCheckpointRequest {};
-        let checkpoint = consistency
-            .send_request("get the checkpoint", request, |request| {
-                client.get_checkpoint(request)
-            })
-            .await?;
-        // Query the log info after fetching the checkpoint, and from the same server, so that the reported log is at least
-        // as long and as recent as the checkpoint.
-        let info = send_request(
-            "read the log",
-            client.get_log_info(wire::GetLogInfoRequest {}),
-        )
-        .await?;
-        let vkey = vkey.or_else(|| quorum.log_key().map(ToString::to_string));
-        let vkey_given = vkey.is_some();
-        let vkey = vkey.unwrap_or_else(|| info.vkey.clone());
-        let verifier = parse_verifier_key(&vkey)?;
-        let signed = Checkpoint::open(&checkpoint.note, &verifier)
-            .map_err(|e| broken("the checkpoint does not verify").with_cause(&e))?;
-        if signed.origin != info.origin {
-            return Err(
-                broken("the checkpoint belongs to a different log").with_reason(format!(
-                    "it belongs to {}, but the server writes {}",
-                    signed.origin, info.origin
-                )),
-            );
+        let mut restarts = 0;
+        loop {
+            match verify_once(client.clone(), vkey.clone(), quorum, consistency).await {
+                Err(failure) if is_dropped(&failure) && restarts < RESTARTS_MAX => restarts += 1,
+                verified => return verified,
+            }
         }
-        let witnesses = quorum.check(&checkpoint.note, &verifier)?;
-        let rebuilt = rebuild(client, &info, &signed).await?;
-        rebuilt.compare("the server's replicated state", &info.root)?;
-        let tree = &rebuilt.leaves;
-        Ok(VerifiedServerLog {
-            origin: info.origin,
-            vkey,
-            vkey_given,
-            leaves: tree.size(),
-            only_hashes: rebuilt.only_hashes,
-            lost: rebuilt.lost,
-            newer: rebuilt.newer,
-            root: tree.root(),
-            checkpoint_size: signed.size,
-            witnesses,
+    })
+}
+
+async fn verify_once(
+    mut client: Client,
+    vkey: Option<String>,
+    quorum: &WitnessQuorum,
+    consistency: Consistency,
+) -> Result<VerifiedServerLog, Failure> {
+    let request = wire::GetCheckpointRequest {};
+    let checkpoint = consistency
+        .send_request("get the checkpoint", request, |request| {
+            client.get_checkpoint(request)
         })
+        .await?;
+    // Query the log info after fetching the checkpoint, and from the same server, so that the reported log is at least
+    // as long and as recent as the checkpoint.
+    let info = send_request(
+        "read the log",
+        client.get_log_info(wire::GetLogInfoRequest {}),
+    )
+    .await?;
+    let vkey = vkey.or_else(|| quorum.log_key().map(ToString::to_string));
+    let vkey_given = vkey.is_some();
+    let vkey = vkey.unwrap_or_else(|| info.vkey.clone());
+    let verifier = parse_verifier_key(&vkey)?;
+    let signed = Checkpoint::open(&checkpoint.note, &verifier)
+        .map_err(|e| broken("the checkpoint does not verify").with_cause(&e))?;
+    if signed.origin != info.origin {
+        return Err(
+            broken("the checkpoint belongs to a different log").with_reason(format!(
+                "it belongs to {}, but the server writes {}",
+                signed.origin, info.origin
+            )),
+        );
+    }
+    let witnesses = quorum.check(&checkpoint.note, &verifier)?;
+    let rebuilt = rebuild(client, &info, &signed).await?;
+    rebuilt.compare("the server's replicated state", &info.root)?;
+    rebuilt.check_drop_is_recorded(info.first_available)?;
+    let tree = &rebuilt.leaves;
+    Ok(VerifiedServerLog {
+        origin: info.origin,
+        vkey,
+        vkey_given,
+        leaves: tree.size(),
+        first_available: info.first_available,
+        only_hashes: rebuilt.only_hashes,
+        lost: rebuilt.lost,
+        newer: rebuilt.newer,
+        root: tree.root(),
+        checkpoint_size: signed.size,
+        witnesses,
     })
 }
 
@@ -97,6 +125,27 @@ struct RebuiltTrees {
     only_hashes: u64,
     lost: u64,
     newer: u64,
+    /// The boundary in the latest `audit.drop` event.
+    dropped_before: Option<u64>,
+}
+
+/// Fetches the right edge of the tree of the dropped events, which is empty if there are none.
+async fn fetch_frontier(client: &mut Client, size: u64) -> Result<Frontier, Failure> {
+    let mut tiles = Vec::new();
+    for id in edge_tiles(size) {
+        let request = wire::GetTileRequest {
+            path: id.to_string(),
+        };
+        tiles.push(
+            send_request("read the log", client.get_tile(request))
+                .await?
+                .content,
+        );
+    }
+    let prefix = TreePrefix::from_tiles(size, &tiles);
+    let prefix = prefix
+        .map_err(|e| broken("the hashes of the dropped events are invalid").with_cause(&e))?;
+    Ok(prefix.frontier())
 }
 
 async fn rebuild(
@@ -104,11 +153,31 @@ async fn rebuild(
     info: &wire::LogInfo,
     signed: &Checkpoint,
 ) -> Result<RebuiltTrees, Failure> {
-    let mut rebuilt = RebuiltTrees::default();
+    let start = info.first_available;
+    if signed.size < start {
+        let what = format!(
+            "the published checkpoint covers only {} events",
+            signed.size
+        );
+        return Err(Failure::new("MM-3568", Exit::Unavailable, what)
+            .with_reason(describe_drop(start))
+            .with_next_step(
+                "try again; if that fails, run `mintmark doctor` to check the witnesses",
+            ));
+    }
+    let frontier = fetch_frontier(&mut client, start).await?;
+    let mut rebuilt = RebuiltTrees {
+        leaves: frontier.clone(),
+        recorded: frontier,
+        ..RebuiltTrees::default()
+    };
+    if start == signed.size {
+        rebuilt.compare("the signed checkpoint", &signed.root)?;
+    }
     let request = wire::TailRequest {
-        start: 0,
+        start,
         follow: false,
-        limit: info.size,
+        limit: info.size.saturating_sub(start),
         from_end: false,
     };
     let mut stream = send_request("read the log", client.tail(request)).await?;
@@ -128,7 +197,7 @@ async fn rebuild(
     }
     let size = rebuilt.leaves.size();
     let promised = info.size.max(signed.size);
-    if size == 0 && promised > 0 {
+    if size == start && promised > start {
         return Err(partial());
     }
     if size < promised {
@@ -141,9 +210,6 @@ async fn rebuild(
 impl RebuiltTrees {
     fn push(&mut self, leaf: &[u8], recorded: Option<&Vec<u8>>) -> Result<(), Failure> {
         let index = self.leaves.size();
-        let decoded = leaf::read_leaf_at(index, leaf)
-            .map_err(|e| broken(&format!("event {index} is invalid")).with_reason(e.to_string()))?;
-        self.newer += u64::from(!decoded.newer_encoding.is_empty());
         // Only the hash remains of an erased leaf.
         let hash = stored_hash(leaf);
         self.only_hashes += u64::from(is_erased(leaf));
@@ -154,9 +220,29 @@ impl RebuiltTrees {
         if recorded != hash && self.altered.is_none() {
             self.altered = Some(index);
         }
+        // The comparison of the roots authenticates a leaf that does not decode.
+        let read = if recorded == hash {
+            leaf::read_hashed_leaf
+        } else {
+            leaf::read_leaf_at
+        };
+        let decoded = read(index, leaf)
+            .map_err(|e| broken(&format!("event {index} is invalid")).with_reason(e.to_string()))?;
+        self.newer += u64::from(!decoded.newer_encoding.is_empty());
+        self.dropped_before = self.dropped_before.max(recorded_boundary(&decoded));
         self.leaves.push(hash);
         self.recorded.push(recorded);
         Ok(())
+    }
+
+    fn check_drop_is_recorded(&self, first_available: u64) -> Result<(), Failure> {
+        if first_available <= self.dropped_before.unwrap_or(0) {
+            return Ok(());
+        }
+        Err(broken(&format!(
+            "the events before event {first_available} are missing"
+        ))
+        .with_reason("the server reports them as dropped, but no audit.drop event records that"))
     }
 
     /// Compares the tree with a root. If the stored hashes match the root but the leaves do not, the first leaf that
@@ -250,6 +336,25 @@ mod tests {
                 is_valid
             );
         }
+    }
+
+    #[test]
+    fn a_server_cannot_withhold_more_events_than_the_log_records_as_dropped() {
+        let (mut rebuilt, _) = rebuilt(None);
+        for (index, subject, decision) in [(5, "256", "accepted"), (6, "512", "denied")] {
+            let drop = wire::Leaf {
+                version: 1,
+                index,
+                action: "audit.drop".into(),
+                subject: subject.into(),
+                decision: decision.into(),
+                ..Default::default()
+            };
+            rebuilt.push(&drop.encode_to_vec(), None).unwrap();
+        }
+        rebuilt.check_drop_is_recorded(256).unwrap();
+        let refused = rebuilt.check_drop_is_recorded(512).unwrap_err();
+        assert_eq!(refused.exit(), Exit::Unhealthy);
     }
 
     #[test]

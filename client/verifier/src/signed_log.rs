@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use futures_util::{StreamExt as _, stream};
+use mintmark_client::BoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_records::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{
@@ -18,7 +19,10 @@ use mintmark_tlog::proof::{ProofError, ReadError};
 use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel};
 use mintmark_tlog::{Checkpoint, Hash, consistency_proof, inclusion_proof, verify_consistency};
 
+use crate::dropped::{dropped_error, is_absent};
 use crate::log_source::{LogSource, missing_file_error};
+
+mod gaps;
 
 pub(crate) const MAX_CONCURRENT_FETCHES: usize = 8;
 
@@ -31,6 +35,12 @@ pub(crate) struct SignedLog<'a> {
     /// The range of leaves that the source must serve if it serves leaves at all. Leaves outside this range may be
     /// omitted.
     pub available_leaves: Range<u64>,
+    /// The tiles of leaf hashes that are known to have been dropped. Reads skip them.
+    pub dropped_tiles: Range<u64>,
+    /// The boundary in the latest `audit.drop` event, once a gap has required it.
+    pub verified_boundary: Option<u64>,
+    /// A server reads earlier tiles from its archive. 0 for other sources.
+    pub first_local_tile: u64,
     tiles: CheckedTiles,
 }
 
@@ -100,13 +110,18 @@ impl<'a> SignedLog<'a> {
         }
         let tiles =
             CheckedTiles::open(&checkpoint, edge).map_err(|e| tampered_log_error(e.to_string()))?;
-        Ok(Self {
+        let mut log = Self {
             source,
             checkpoint,
             note,
             available_leaves: 0..u64::MAX,
+            dropped_tiles: 0..0,
+            verified_boundary: None,
+            first_local_tile: 0,
             tiles,
-        })
+        };
+        log.fetch_boundaries().await?;
+        Ok(log)
     }
 
     /// Returns the number of leaves.
@@ -170,7 +185,7 @@ impl<'a> SignedLog<'a> {
         added.map_err(|error| tampered_log_error(error.to_string()))
     }
 
-    /// Reads tiles of leaf hashes, and their leaves if requested, and calls `on_tile` for each.
+    /// Reads tiles of leaf hashes, and their leaves if requested, and calls `on_tile` for each that was not dropped.
     pub async fn read(
         &mut self,
         tile_indexes: impl IntoIterator<Item = u64>,
@@ -181,7 +196,31 @@ impl<'a> SignedLog<'a> {
             .into_iter()
             .map(|n| (n, self.width(n)))
             .collect();
-        self.read_tiles(wanted, leaves, &mut on_tile).await
+        self.read_around_gaps(wanted, leaves, &mut on_tile).await
+    }
+
+    fn read_around_gaps<'b>(
+        &'b mut self,
+        mut wanted: Vec<(u64, u16)>,
+        leaves: LeafContents,
+        on_tile: &'b mut (dyn FnMut(TileLeaves<'_>) -> Result<(), Failure> + Send),
+    ) -> BoxFuture<'b, Result<(), Failure>> {
+        Box::pin(async move {
+            loop {
+                wanted.retain(|(index, _)| !self.dropped_tiles.contains(index));
+                let mut done = 0_usize;
+                let mut count = |tile: TileLeaves<'_>| on_tile(tile).map(|()| done += 1);
+                let failure = match self.read_tiles(wanted.clone(), leaves, &mut count).await {
+                    Err(failure) if is_absent(&failure) => failure,
+                    read => return read,
+                };
+                wanted.drain(..done);
+                match wanted.first() {
+                    Some(&(absent, _)) if self.accept_gap(absent).await? => {}
+                    _ => return Err(failure),
+                }
+            }
+        })
     }
 
     /// Takes the index and width of each tile. It is not generic, so that it is compiled once.
@@ -206,10 +245,13 @@ impl<'a> SignedLog<'a> {
             let leaves = match leaves != LeafContents::Omitted {
                 true => {
                     let found = source.leaves(tile_index, width).await?;
-                    if found.is_none() && leaves == LeafContents::Required {
+                    // Unlike a copy, an archive always has the events.
+                    let is_required = leaves == LeafContents::Required
+                        || matches!(source, LogSource::Archive(..));
+                    if found.is_none() && is_required {
                         let level = TileLevel::Entries;
                         let name = TileId { level, ..id }.to_string();
-                        return Err(missing_file_error(&source.display_name(), &name));
+                        return Err(missing_file_error(source, &name));
                     }
                     found
                 }
@@ -245,7 +287,7 @@ impl<'a> SignedLog<'a> {
     }
 
     /// Verifies that the log is consistent with an older checkpoint.
-    pub async fn check_extends(&self, older: &Checkpoint) -> Result<(), Failure> {
+    pub async fn check_extends(&mut self, older: &Checkpoint) -> Result<(), Failure> {
         let (old, new) = (older.size, self.size());
         if old > new {
             // Probably a stale cache or copy. It does not contradict the older checkpoint.
@@ -254,9 +296,19 @@ impl<'a> SignedLog<'a> {
                 format!("{place} is behind: it has {new} events, but the log previously had {old}");
             return Err(Failure::new("MM-3568", Exit::Unavailable, what));
         }
-        let proof = self
-            .prove(|nodes| consistency_proof(nodes, old, new))
-            .await?;
+        let proof = self.prove(|nodes| consistency_proof(nodes, old, new)).await;
+        if proof.as_ref().is_err_and(is_absent)
+            && self.accept_gap(old.saturating_sub(1) / TILE_WIDTH).await?
+        {
+            let what = format!(
+                "cannot verify that the log extends the earlier checkpoint of {old} events"
+            );
+            return Err(dropped_error(what, self.first_available()).with_next_step(
+                "keep that checkpoint or copy, and start again with a new file or directory; from then on, run the \
+                 command at least once per --audit-keep-local period",
+            ));
+        }
+        let proof = proof?;
         verify_consistency(old, &older.root, new, &self.checkpoint.root, &proof).map_err(|error| {
             forked(format!("the first {old} events of the log have changed")).with_cause(&error)
         })

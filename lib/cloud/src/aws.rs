@@ -1,4 +1,4 @@
-//! AWS support: credentials, the instance metadata service, and the STS, EC2 and IAM calls needed for attestation.
+//! AWS support: credentials, the instance metadata service, S3, and the STS, EC2 and IAM calls needed for attestation.
 
 pub mod caller_proof;
 mod client;
@@ -7,6 +7,7 @@ pub mod ec2;
 mod imds;
 mod names;
 mod profile;
+pub mod s3;
 mod signing;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -29,6 +30,7 @@ pub fn parse_as_any_response(bytes: &[u8]) {
     let _ = credentials::from_json("fuzz", bytes);
     let _ = credentials::from_sts(bytes);
     let _ = client::error_code_and_message(bytes);
+    let _ = s3::parse_listing(bytes, "");
     let text = String::from_utf8_lossy(bytes);
     let _ = profile::section(&text, "default");
     let _ = Arn::parse(&text);

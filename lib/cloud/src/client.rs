@@ -34,7 +34,7 @@ enum Service {
 
 /// The base URL of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Endpoint(BaseUrl);
+pub struct Endpoint(pub(crate) BaseUrl);
 
 impl Endpoint {
     /// Parses the URL of an API: `https://`, or `http://` on loopback.
@@ -72,6 +72,25 @@ impl Endpoint {
     #[must_use]
     pub fn path(&self, path: &str) -> String {
         self.0.file_path(path.trim_start_matches('/'))
+    }
+
+    /// Completes a request whose URI is relative to this endpoint.
+    pub(crate) fn resolve(
+        &self,
+        request: Result<Request<Bytes>, http::Error>,
+    ) -> Result<Request<Bytes>, CloudError> {
+        let invalid = |error: http::Error| {
+            CloudError::Unavailable(format!("cannot build a request to {self}: {error}"))
+        };
+        let mut request = request.map_err(invalid)?;
+        let path = self.path(&request.uri().to_string());
+        *request.uri_mut() = http::Uri::try_from(path).map_err(|error| invalid(error.into()))?;
+        if request.body().is_empty() && request.method() != http::Method::GET {
+            // hyper omits the header for an empty body, and some services respond with 411.
+            let length = http::header::CONTENT_LENGTH;
+            request.headers_mut().insert(length, 0.into());
+        }
+        Ok(request)
     }
 
     pub(crate) fn ip_address(&self) -> Option<IpAddr> {
@@ -167,17 +186,7 @@ impl CloudClient {
         request: Result<Request<Bytes>, http::Error>,
         service: Service,
     ) -> Result<Response<Bytes>, CloudError> {
-        let invalid = |error: http::Error| {
-            CloudError::Unavailable(format!("cannot build a request to {endpoint}: {error}"))
-        };
-        let mut request = request.map_err(invalid)?;
-        let path = endpoint.path(&request.uri().to_string());
-        *request.uri_mut() = http::Uri::try_from(path).map_err(|error| invalid(error.into()))?;
-        if request.body().is_empty() && request.method() != http::Method::GET {
-            // hyper omits the header for an empty body, and some services respond with 411.
-            let length = http::header::CONTENT_LENGTH;
-            request.headers_mut().insert(length, 0.into());
-        }
+        let request = endpoint.resolve(request)?;
         let (timeout, response_bytes_max) = match service {
             Service::Api => (API_TIMEOUT, API_RESPONSE_MAX),
             Service::Metadata => (METADATA_TIMEOUT, METADATA_RESPONSE_MAX),

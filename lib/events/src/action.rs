@@ -7,7 +7,8 @@ use crate::detection::pattern::matches_pattern;
 
 /// All audit event actions, except for continuations and denied API methods.
 const ACTIONS: &str = "\
-    agent.adopt agent.attest agent.ban agent.evict agent.replace-key agent.resume approvals.change audit.lost \
+    agent.adopt agent.attest agent.ban agent.evict agent.replace-key agent.resume approvals.change \
+    audit.archive audit.drop audit.lost audit.release \
     authenticator.add authenticator.withdraw authority.activate authority.adopt authority.append authority.import \
     authority.prepare authority.prove authority.publish authority.request authority.retire authority.revoke \
     authority.supersede authority.taint backup.create bundle.acknowledge checkpoint.cosign checkpoint.sign \
@@ -31,10 +32,16 @@ const ACTIONS: &str = "\
 const API_SERVICES: &str =
     "agent bundle debug entry localauthority logger svid trustdomain mintmark";
 
+/// Returns all actions, except for continuations and denied API methods.
+#[must_use]
+pub fn known_actions() -> Vec<&'static str> {
+    ACTIONS.split_whitespace().collect()
+}
+
 /// Returns an explanation if this name or wildcard pattern does not match any known audit action.
 #[must_use]
 pub fn unknown_action(pattern: &str) -> Option<String> {
-    let actions: Vec<&str> = ACTIONS.split_whitespace().collect();
+    let actions = known_actions();
     let has_wildcard = pattern.contains(['*', '?']);
     let service = pattern.split('.').next().unwrap_or_default();
     let may_be_method = (API_SERVICES.split(' ').any(|one| one == service)

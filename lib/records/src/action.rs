@@ -110,6 +110,8 @@ pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
         | Body::PutVaultRecord(_)
         | Body::RecordBundleFetch(_)
         | Body::RecordBundlePoll(_)
+        | Body::RecordAuditArchive(_)
+        | Body::ReleaseAuditEvents(_)
         | Body::RecordCosignatures(_)
         | Body::RecordDenial(_)
         | Body::RecordFindings(_)

@@ -66,6 +66,8 @@ pub const FORMAT_DUTIES_AFTER_CLOSING: u32 = 7;
 /// First format in which a rotation stores its deadline, can skip parties without tainting the active authority, and
 /// lists all skipped parties in the audit log.
 pub const FORMAT_ROTATION_DEADLINES: u32 = 8;
+/// First format in which the audit log can be archived, and in which servers can release old events.
+pub const FORMAT_AUDIT_ARCHIVE: u32 = 8;
 
 /// Returns the earliest format that supports all the fields set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {

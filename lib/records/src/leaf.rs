@@ -28,3 +28,7 @@ pub fn join_token_leaf_subject(hash: &[u8]) -> String {
 pub fn report_leaf_subject(report: &RecordReport) -> String {
     format!("report/{}/{}", report.kind, hex::encode(&report.sha256))
 }
+
+/// The action of the event that records that earlier events were dropped. Its subject is the index of the first event
+/// that remains available, in decimal.
+pub const ACTION_AUDIT_DROP: &str = "audit.drop";

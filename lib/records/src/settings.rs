@@ -8,11 +8,13 @@ use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings, WitnessMode}
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// The retention value for events that are never erased.
 pub const RETENTION_FOREVER: &str = "forever";
+const KEEP_LOCAL_KEY: &str = "audit.keep_local";
+const DROP_UNARCHIVED_KEY: &str = "audit.drop_unarchived";
 
 /// Lists all settings as keys and values in configuration file syntax. The audit settings have no equivalent in the
 /// file.
 #[must_use]
-pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
+pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 19] {
     let provider = settings.provider.clone().unwrap_or_default();
     let duration = |seconds| DurationText(Duration::from_secs(seconds)).to_string();
     let kept = |seconds: u64| match seconds {
@@ -49,6 +51,8 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
         ),
         ("audit.keep_denials", kept(settings.keep_denials_seconds)),
         ("audit.keep_changes", kept(settings.keep_changes_seconds)),
+        (KEEP_LOCAL_KEY, kept(settings.keep_local_seconds)),
+        (DROP_UNARCHIVED_KEY, settings.drop_unarchived.to_string()),
         ("oidc.issuer", provider.issuer),
         ("oidc.client_id", provider.client_id),
         ("oidc.groups_claim", provider.groups_claim),
@@ -61,6 +65,18 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
             provider.second_factor_amr.join(","),
         ),
     ]
+}
+
+/// Lists the settings for audit events and approvers. Settings added in format 8 are empty while they have their
+/// defaults, because earlier releases must compute the same events and sign the same text.
+#[must_use]
+pub fn recorded_key_values(settings: &Settings) -> [(&'static str, String); 19] {
+    to_key_values(settings).map(|(key, value)| match (key, value.as_str()) {
+        (KEEP_LOCAL_KEY, RETENTION_FOREVER) | (DROP_UNARCHIVED_KEY, "false") => {
+            (key, String::new())
+        }
+        _ => (key, value),
+    })
 }
 
 /// A setting whose value differs between two versions.

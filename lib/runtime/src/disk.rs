@@ -127,6 +127,17 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Temporary files are left behind only if the process dies.
     fn write_atomic(&self, path: &Path, content: &[u8], mode: u32) -> io::Result<()>;
 
+    /// Like `write_atomic`, but does not replace an existing file.
+    ///
+    /// # Errors
+    /// As for [`Self::write_atomic`], and `AlreadyExists`.
+    fn create_atomic(&self, path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+        if self.exists(path)? {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        self.write_atomic(path, content, mode)
+    }
+
     /// Like `write_atomic`, for a file owned by another user. Simulated disks have a single user.
     ///
     /// # Errors
@@ -154,6 +165,14 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// `NotFound`, `PermissionDenied`.
     fn length(&self, path: &Path) -> io::Result<u64> {
         io::copy(&mut self.open_read(path)?, &mut io::sink())
+    }
+
+    /// Returns the space that a file occupies, which is less than its length if it is sparse, as stores are.
+    ///
+    /// # Errors
+    /// `NotFound`, `PermissionDenied`.
+    fn allocated_bytes(&self, path: &Path) -> io::Result<u64> {
+        self.length(path)
     }
 
     /// Reads up to `length_max` bytes at `offset` from a file of any size.

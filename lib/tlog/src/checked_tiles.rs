@@ -9,9 +9,9 @@ use std::error::Error as StdError;
 use thiserror::Error;
 
 use crate::checkpoint::Checkpoint;
-use crate::proof::{HashReader, ReadError, root_at_size};
+use crate::proof::{HashReader, ReadError};
 use crate::tile::{LEVEL_MAX, TILE_HEIGHT, TILE_WIDTH, TileId, TileLevel};
-use crate::tree::{Hash, node_hash};
+use crate::tree::{Frontier, Hash, node_hash};
 
 /// Reads hash tiles.
 pub trait TileReader {
@@ -97,7 +97,7 @@ pub enum TileMismatch {
 
 /// Tiles that have been verified against a checkpoint. The most recent full tile of each level is cached, which makes
 /// sequential reads efficient.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CheckedTiles {
     size: u64,
     edge: Tiles,
@@ -105,7 +105,7 @@ pub struct CheckedTiles {
 }
 
 /// One tile per level, with its index.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Tiles(BTreeMap<u8, (u64, Vec<Hash>)>);
 
 impl Tiles {
@@ -143,7 +143,18 @@ impl CheckedTiles {
         checkpoint: &Checkpoint,
         edge_tile_hashes: Vec<Vec<Hash>>,
     ) -> Result<Self, TileMismatch> {
-        let size = checkpoint.size;
+        let (tiles, frontier) = Self::from_edge(checkpoint.size, edge_tile_hashes)?;
+        match frontier.root() == checkpoint.root {
+            true => Ok(tiles),
+            false => Err(TileMismatch::EdgeTileAltered),
+        }
+    }
+
+    /// Returns the tree that these edge tiles describe. The caller must authenticate the frontier's root.
+    pub(crate) fn from_edge(
+        size: u64,
+        edge_tile_hashes: Vec<Vec<Hash>>,
+    ) -> Result<(Self, Frontier), TileMismatch> {
         let mut tiles = Tiles::default();
         let mut given = edge_tile_hashes.into_iter();
         for id in edge_tiles(size) {
@@ -153,14 +164,14 @@ impl CheckedTiles {
                 tiles.0.insert(level, (id.index, hashes));
             }
         }
-        match root_at_size(&TileHashReader(&tiles), size) {
-            Ok(root) if root == checkpoint.root => Ok(Self {
-                size,
-                edge: tiles,
-                inner: Tiles::default(),
-            }),
-            _ => Err(TileMismatch::EdgeTileAltered),
-        }
+        let reader = TileHashReader(&tiles);
+        let frontier = Frontier::from_nodes(size, |level, index| reader.node(level, index).ok());
+        let tiles = Self {
+            size,
+            edge: tiles,
+            inner: Tiles::default(),
+        };
+        Ok((tiles, frontier.ok_or(TileMismatch::EdgeTileAltered)?))
     }
 
     /// Number of leaves of the tree.

@@ -12,6 +12,7 @@ pub mod cosignature;
 pub mod key;
 pub mod note;
 pub mod offline;
+pub mod prefix;
 pub mod proof;
 pub mod tile;
 pub mod tree;

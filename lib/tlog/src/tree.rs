@@ -79,6 +79,14 @@ impl Frontier {
         Self::default()
     }
 
+    /// Builds the frontier of `size` leaves from a function that returns the node at a level and index.
+    pub(crate) fn from_nodes(size: u64, node: impl Fn(u8, u64) -> Option<Hash>) -> Option<Self> {
+        let levels = (0..64_u8).rev().filter(|level| (size >> level) & 1 == 1);
+        let nodes = levels.map(|level| node(level, (size >> level) ^ 1));
+        let nodes = nodes.collect::<Option<_>>()?;
+        Some(Self { size, nodes })
+    }
+
     /// Number of leaves.
     #[must_use]
     pub fn size(&self) -> u64 {

@@ -249,6 +249,18 @@ pub struct LogInfo {
     pub root: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
+    /// earlier events were dropped
+    #[prost(uint64, tag = "6")]
+    pub first_available: u64,
+    /// earlier events are read from the archive
+    #[prost(uint64, tag = "7")]
+    pub first_local: u64,
+    /// the archive has the events from `first_available` up to this index
+    #[prost(uint64, tag = "8")]
+    pub archived: u64,
+    /// no archived event at or after this index is erased or lost
+    #[prost(uint64, tag = "9")]
+    pub archive_erased_end: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TailRequest {
@@ -345,6 +357,9 @@ pub struct SearchRequest {
     /// newest first
     #[prost(bool, tag = "12")]
     pub from_end: bool,
+    /// skip events that are stored only in the archive
+    #[prost(bool, tag = "13")]
+    pub local_only: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SearchResponse {

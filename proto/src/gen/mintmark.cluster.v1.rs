@@ -417,6 +417,8 @@ pub struct Health {
     /// members that respond to this server, but whose own requests do not arrive
     #[prost(uint64, repeated, tag = "230")]
     pub unheard_members: ::prost::alloc::vec::Vec<u64>,
+    #[prost(message, optional, tag = "280")]
+    pub audit_archive: ::core::option::Option<AuditArchiveHealth>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrateKekRequest {
@@ -491,6 +493,47 @@ pub struct AuditGrowth {
     /// leaves are outliving their retention period, so the forecast ignores erasure
     #[prost(bool, tag = "4")]
     pub erasure_behind: bool,
+    /// a working archive holds at least this many leaves; 0 without an archive
+    #[prost(uint64, tag = "5")]
+    pub archive_due: u64,
+    /// at least this many leaves are released unless release is blocked; 0 without a window
+    #[prost(uint64, tag = "6")]
+    pub release_due: u64,
+}
+/// A server's view of the audit archive and of the local window.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditArchiveHealth {
+    /// empty: this server has no archive configured
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// as in AuditStorage, as are the next two fields
+    #[prost(uint64, tag = "2")]
+    pub archived: u64,
+    #[prost(uint64, tag = "3")]
+    pub released: u64,
+    #[prost(uint64, tag = "4")]
+    pub dropped: u64,
+    /// of the audit log
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    #[prost(int64, tag = "6")]
+    pub archived_at_ms: i64,
+    /// why this server cannot use the archive; empty: no failure
+    #[prost(string, tag = "7")]
+    pub problem: ::prost::alloc::string::String,
+    #[prost(int64, tag = "8")]
+    pub problem_since_ms: i64,
+    /// the paths of missing or altered objects
+    #[prost(string, repeated, tag = "9")]
+    pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// why events older than the window are still kept; empty: not blocked
+    #[prost(string, tag = "10")]
+    pub release_blocked_by: ::prost::alloc::string::String,
+    /// as in Settings, as is the next field
+    #[prost(uint64, tag = "11")]
+    pub keep_local_seconds: u64,
+    #[prost(bool, tag = "12")]
+    pub drop_unarchived: bool,
 }
 /// An operation that keeps failing on a server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -556,6 +599,11 @@ pub struct ChangeSettingsRequest {
     pub keep_denials_seconds: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "92")]
     pub keep_changes_seconds: ::core::option::Option<u64>,
+    /// as in Settings, as is the next field. Requires format 8
+    #[prost(uint64, optional, tag = "93")]
+    pub keep_local_seconds: ::core::option::Option<u64>,
+    #[prost(bool, optional, tag = "94")]
+    pub drop_unarchived: ::core::option::Option<bool>,
     /// The OpenID Connect provider for operator sign-in.
     ///
     /// empty: no provider

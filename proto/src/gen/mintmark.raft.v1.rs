@@ -383,7 +383,7 @@ pub struct Command {
     pub term: u64,
     #[prost(
         oneof = "command::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 46, 50, 51, 52, 53, 54, 55, 56, 70, 71, 72, 73, 74, 60, 61, 80, 81, 82, 83, 84, 85, 100, 101, 102, 103, 104, 105, 106, 107, 160, 161, 162, 163, 164, 165, 120, 121, 122, 123, 124, 130, 131, 132, 133, 134, 180, 181, 182, 183, 200, 210, 230, 240, 241, 242, 243, 244, 250, 260, 261, 270, 271"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 46, 50, 51, 52, 53, 54, 55, 56, 70, 71, 72, 73, 74, 60, 61, 80, 81, 82, 83, 84, 85, 100, 101, 102, 103, 104, 105, 106, 107, 160, 161, 162, 163, 164, 165, 120, 121, 122, 123, 124, 130, 131, 132, 133, 134, 180, 181, 182, 183, 200, 210, 230, 240, 241, 242, 243, 244, 250, 260, 261, 270, 271, 280, 281"
     )]
     pub body: ::core::option::Option<command::Body>,
 }
@@ -598,6 +598,11 @@ pub mod command {
         ConnectKubernetesCluster(super::ConnectKubernetesCluster),
         #[prost(message, tag = "271")]
         DeleteKubernetesCluster(super::DeleteKubernetesCluster),
+        /// since format 8, as is the next field
+        #[prost(message, tag = "280")]
+        RecordAuditArchive(super::RecordAuditArchive),
+        #[prost(message, tag = "281")]
+        ReleaseAuditEvents(super::ReleaseAuditEvents),
     }
 }
 /// The payload of one log entry: the commands that were queued when the leader started writing it. They are applied in
@@ -1146,6 +1151,41 @@ pub struct ChangeSettings {
     pub settings: ::core::option::Option<super::super::state::v1::Settings>,
     #[prost(uint64, tag = "2")]
     pub expected_revision: u64,
+}
+/// Records how much of the audit log has been read back from the archive and verified.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordAuditArchive {
+    /// the last segment of the log's origin
+    #[prost(string, tag = "1")]
+    pub log: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+    /// the paths of all objects that are currently missing or altered
+    #[prost(string, repeated, tag = "3")]
+    pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// the archive was emptied or replaced, so released events are lost; `size` is ignored
+    #[prost(bool, tag = "4")]
+    pub restart: bool,
+    /// as in AuditStorage, as is the next field
+    #[prost(uint64, tag = "5")]
+    pub erased_end: u64,
+    #[prost(int64, tag = "6")]
+    pub svid_ttl_max_ms: i64,
+}
+/// Lets every server delete its copy of the audit events below `size`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleaseAuditEvents {
+    #[prost(uint64, tag = "1")]
+    pub size: u64,
+    /// as in AuditStorage
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub edge_tiles: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// of the latest checkpoint, or of the tree after a recent command
+    #[prost(uint64, tag = "3")]
+    pub tree_size: u64,
+    /// from `size` to `tree_size`
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    pub consistency_proof: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 /// Replaces the authorities of these kinds that were prepared before this command, and everything that they signed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -467,6 +467,12 @@ pub struct Settings {
     pub keep_denials_seconds: u64,
     #[prost(uint64, tag = "92")]
     pub keep_changes_seconds: u64,
+    /// How long servers keep audit events on their own disks. 0 means forever. Since format 8, as is the next field.
+    #[prost(uint64, tag = "93")]
+    pub keep_local_seconds: u64,
+    /// older events are deleted even if no archive has them
+    #[prost(bool, tag = "94")]
+    pub drop_unarchived: bool,
     /// since format 4; absent: browser sign-in is disabled
     #[prost(message, optional, tag = "80")]
     pub provider: ::core::option::Option<Provider>,
@@ -547,6 +553,52 @@ pub struct Checkpoint {
     pub note: ::prost::alloc::string::String,
     #[prost(int64, tag = "4")]
     pub signed_at_ms: i64,
+}
+/// Where the audit log's events are stored. `dropped <= released <= archived`. Since format 8.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AuditStorage {
+    /// servers keep nothing below this index; a multiple of 256 that never decreases
+    #[prost(uint64, tag = "1")]
+    pub released: u64,
+    /// the partial hash tiles of the tree of `released` leaves, lowest level first
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub edge_tiles: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// events below this index are unavailable
+    #[prost(uint64, tag = "3")]
+    pub dropped: u64,
+    /// events from `dropped` up to this index were read back from the archive and verified
+    #[prost(uint64, tag = "4")]
+    pub archived: u64,
+    #[prost(int64, tag = "5")]
+    pub archived_at_ms: i64,
+    /// oldest first; empty: no archive is recorded
+    #[prost(message, repeated, tag = "6")]
+    pub parts: ::prost::alloc::vec::Vec<ArchivePart>,
+    /// sorted by path
+    #[prost(message, repeated, tag = "7")]
+    pub damaged: ::prost::alloc::vec::Vec<DamagedObject>,
+    /// No archived event at or after this index is a placeholder. Placeholders match the tree, so they could hide events.
+    #[prost(uint64, tag = "8")]
+    pub erased_end: u64,
+    /// the longest TTL of any archived issuance, which bounds searches; 0: unknown
+    #[prost(int64, tag = "9")]
+    pub svid_ttl_max_ms: i64,
+}
+/// The archive's directory for one epoch. It has the tiles whose last leaf is at or after `first`, up to the next part.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ArchivePart {
+    #[prost(string, tag = "1")]
+    pub log: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub first: u64,
+}
+/// A missing or altered object in the archive. It blocks releases until its loss is accepted with `drop_unarchived`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DamagedObject {
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub accepted: bool,
 }
 /// The audit log's witnesses, and the behavior when too few of them cosign. Since format 4.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -903,6 +955,9 @@ pub struct Snapshot {
     pub kubernetes_clusters: ::prost::alloc::vec::Vec<
         super::super::kubernetes::v1::StoredCluster,
     >,
+    /// since format 8
+    #[prost(message, optional, tag = "280")]
+    pub audit_storage: ::core::option::Option<AuditStorage>,
 }
 /// The path prefix of the SVIDs that a server accepts for node attestation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -36,6 +36,9 @@ pub struct SettingsUpdate {
     /// 0 selects the default.
     jwt_key_life_seconds: Option<u64>,
     retention_update: RetentionUpdate,
+    /// 0 means forever.
+    keep_local_seconds: Option<u64>,
+    drop_unarchived: Option<bool>,
     provider: ProviderUpdate,
 }
 
@@ -129,6 +132,8 @@ impl TryFrom<&ChangeSettingsRequest> for SettingsUpdate {
                 denials: wire.keep_denials_seconds,
                 changes: wire.keep_changes_seconds,
             },
+            keep_local_seconds: wire.keep_local_seconds,
+            drop_unarchived: wire.drop_unarchived,
             provider: ProviderUpdate::read(wire)?,
         })
     }
@@ -191,6 +196,10 @@ impl SettingsUpdate {
                 .retention_update
                 .changes
                 .unwrap_or(settings.keep_changes_seconds),
+            keep_local_seconds: self
+                .keep_local_seconds
+                .unwrap_or(settings.keep_local_seconds),
+            drop_unarchived: self.drop_unarchived.unwrap_or(settings.drop_unarchived),
             provider: self.provider.applied_to(settings.provider.as_ref()),
             jwt_key: jwt_key.into(),
             jwt_key_life_seconds: self.jwt_key_life(jwt_key, settings),
@@ -279,6 +288,8 @@ mod tests {
             jwt_svid_ttl_seconds: 300,
             agent_svid_ttl_seconds: 3_600,
             revision: 7,
+            keep_local_seconds: 600,
+            drop_unarchived: true,
             ..Settings::default()
         }
     }

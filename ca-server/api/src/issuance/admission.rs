@@ -5,6 +5,7 @@
 //! commands and the server's own SVID bypass admission.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mintmark_access::{Caller, CallerIdentity};
@@ -31,11 +32,14 @@ const URGENT_RATE: Rate = Rate {
     burst: 1_000,
     per_second: 10,
 };
+/// Retry hint while the disk is full.
+const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
 
 /// Admission control of one server. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Admission {
     queue: WorkQueue,
+    is_disk_full: Arc<AtomicBool>,
     urgent_claims: Arc<RateLimiter>,
     entropy: Arc<dyn Entropy>,
     /// Shared, because every stream holds clones of this.
@@ -63,10 +67,16 @@ impl Admission {
         });
         Self {
             queue,
+            is_disk_full: Arc::default(),
             urgent_claims: Arc::new(RateLimiter::new(URGENT_RATE)),
             entropy,
             metrics: Arc::new(metrics),
         }
+    }
+
+    /// Sheds every request while set, which leaves the rest of the disk for the commands that shrink the audit log.
+    pub fn set_disk_full(&self, is_full: bool) {
+        self.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Admits an agent's request for `count` workload SVIDs.
@@ -130,6 +140,10 @@ impl Admission {
         key: &str,
         cost: usize,
     ) -> Result<WorkSlot, Overloaded> {
+        if self.is_disk_full.load(Ordering::Relaxed) {
+            let retry_after = DISK_FULL_RETRY;
+            return Err(Overloaded { retry_after });
+        }
         let admitted = self.queue.admit(priority, key, cost).await;
         admitted.map_err(|_| self.shed(cost))
     }
@@ -144,6 +158,18 @@ mod tests {
     use mintmark_identity::entropy::SeededEntropy;
 
     use super::*;
+
+    #[tokio::test]
+    async fn nothing_is_admitted_while_the_disk_is_full() {
+        let entropy = Arc::new(SeededEntropy::new(1));
+        let admission = Admission::new(Duration::from_secs(1), entropy, Metrics::default());
+        let agent = SpiffeId::parse("spiffe://example.org/agent").unwrap();
+        for is_full in [true, false] {
+            admission.set_disk_full(is_full);
+            let slot = admission.admit_workload_svids(&agent, Urgency::Expiring, 1);
+            assert_eq!(slot.await.is_err(), is_full);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_agent_that_always_claims_urgency_does_not_starve_the_others() {

@@ -195,6 +195,10 @@ pub enum ApiError {
     /// This server has not fetched the leaves yet.
     #[error("audit event {0} has not been replicated to this server yet")]
     LeavesMissing(u64),
+    #[error("audit events before {0} were dropped without being archived; start at event {0}")]
+    AuditDropped(u64),
+    #[error("these audit events are in the archive, but {0}; run `mintmark doctor` for details")]
+    AuditArchive(String),
     /// The bundle of another trust domain was not refreshed.
     #[error(transparent)]
     RefreshBundle(#[from] RefreshError),
@@ -273,6 +277,8 @@ impl ApiError {
             Self::ShuttingDown => (code::SHUTTING_DOWN, GrpcCode::Unavailable),
             Self::OutsideAuditLog { .. } => (code::AUDIT_RANGE, GrpcCode::OutOfRange),
             Self::NoCheckpoint => (code::NO_CHECKPOINT, GrpcCode::NotFound),
+            Self::AuditDropped(_) => (code::AUDIT_DROPPED, GrpcCode::OutOfRange),
+            Self::AuditArchive(_) => (code::AUDIT_ARCHIVE, GrpcCode::Unavailable),
             Self::LeavesMissing(_) => (code::LEAVES_MISSING, GrpcCode::Unavailable),
             // SPIRE's CLI prints the message, and its clients check the code.
             Self::RefreshBundle(RefreshError::NoEndpoint(_)) => {

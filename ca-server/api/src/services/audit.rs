@@ -19,12 +19,14 @@ use mintmark_access::{Action, ScopedState};
 use mintmark_audit::AuditLog;
 use mintmark_audit::hashes::HashesError;
 use mintmark_audit::published::{HASH_WAIT_MAX, LogClient, PublishedLog, TileError};
+use mintmark_audit::released::THROTTLE_WAIT_MAX;
 use mintmark_audit::search::{FoundLeaf, SearchError};
 use mintmark_audit::tail::{LeafChunk, LeavesError, TailError, TailRequest, read_when_stored};
 use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_runtime::task::Tasks;
 use mintmark_state::State;
+use mintmark_tlog::tile::TILE_WIDTH;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
@@ -47,9 +49,8 @@ pub struct AuditService {
 type TailStream = Pin<Box<dyn Stream<Item = Result<wire::TailResponse, Status>> + Send>>;
 type SearchStream = Pin<Box<dyn Stream<Item = Result<wire::SearchResponse, Status>> + Send>>;
 
-/// How far back from the end of the log to look for a tenant's latest events, and how many to read per step.
+/// How far back from the end of the log to look for a tenant's latest events.
 const LOOK_BACK_MAX: u64 = 100_000;
-const LOOK_BACK_STEP: u64 = 256;
 /// Maximum number of events per search response, about 256 KiB.
 const SEARCH_RESULTS_MAX: usize = 256;
 
@@ -129,7 +130,7 @@ impl wire::audit_server::Audit for AuditService {
         &self,
         request: Request<wire::GetInclusionProofRequest>,
     ) -> Result<Response<wire::GetInclusionProofResponse>, Status> {
-        let _permit = self
+        let (caller, _) = self
             .guard
             .authorize(&request, Action::GetInclusionProof)
             .await?;
@@ -144,6 +145,17 @@ impl wire::audit_server::Audit for AuditService {
             )
         });
         let tree_size = proof_size(leaf_index, tree_size, size, signed)?;
+        // Proofs are public, but only callers who may read the log can use the archive without limit.
+        let _archive_permit = match mintmark_access::decide(&caller, Action::TailAudit) {
+            Ok(_) => None,
+            Err(_) => {
+                let permit = self
+                    .published_log
+                    .throttle(0, leaf_index / TILE_WIDTH)
+                    .await;
+                permit.map_err(|error| tile_error("the proof", error))?
+            }
+        };
         let hashes = self.audit.hashes();
         // If this times out, building the proof below will fail because the hashes have not been recorded.
         let _ = tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(tree_size)).await;
@@ -208,10 +220,13 @@ impl AuditService {
     ) -> Result<u64, ApiError> {
         let leaves = self.audit.reader().leaves;
         let size = leaves.head().size;
-        let oldest = size.saturating_sub(LOOK_BACK_MAX);
+        let oldest = size
+            .saturating_sub(LOOK_BACK_MAX)
+            .max(leaves.first_available());
         let (mut first, mut end, mut seen) = (size, size, 0_u64);
         while end > oldest && seen < wanted {
-            let start = end.saturating_sub(LOOK_BACK_STEP).max(oldest);
+            // A read within one bundle is never cut short at the end of the archive.
+            let start = ((end - 1) / TILE_WIDTH * TILE_WIDTH).max(oldest);
             let read = read_when_stored(&*leaves, start, end, usize::MAX).await?;
             let decoded = read.iter().map(|bytes| wire::Leaf::decode(&**bytes));
             let decoded: Vec<_> = (start..).zip(decoded).collect();
@@ -238,29 +253,34 @@ impl AuditService {
 fn watched_search(
     guard: RequestGuard,
     mut stream_caller: StreamCaller,
-    found: impl Stream<Item = Result<FoundLeaf, SearchError>> + Send,
+    found: impl Stream<Item = Result<Vec<FoundLeaf>, SearchError>> + Send,
     limit: usize,
 ) -> impl Stream<Item = Result<wire::SearchResponse, Status>> + Send {
     try_stream! {
         let mut left = limit;
-        let mut found = pin!(found.ready_chunks(SEARCH_RESULTS_MAX));
-        while left > 0 && let Some(found) = found.next().await {
-            let found: Result<Vec<FoundLeaf>, SearchError> = found.into_iter().collect();
-            let found = found.map_err(ApiError::from)?;
-            let seen = |view: &ScopedState<'_>| {
-                let seen = found.iter().filter(|found| view.can_see_leaf(&found.leaf));
-                seen.take(left).map(|found| found.bytes.to_vec()).collect::<Vec<_>>()
-            };
-            let leaves = stream_caller.read_as_caller(&guard, seen).await?;
-            left = left.saturating_sub(leaves.len());
-            if !leaves.is_empty() {
-                yield wire::SearchResponse { leaves };
+        let mut found = pin!(found);
+        while left > 0 && let Some(batch) = found.next().await {
+            let batch = batch.map_err(ApiError::from)?;
+            // A scan of the archive can run for a long time without a result.
+            if batch.is_empty() {
+                stream_caller.check(&guard).await?;
+            }
+            for found in batch.chunks(SEARCH_RESULTS_MAX) {
+                let seen = |view: &ScopedState<'_>| {
+                    let seen = found.iter().filter(|found| view.can_see_leaf(&found.leaf));
+                    seen.take(left).map(|found| found.bytes.to_vec()).collect::<Vec<_>>()
+                };
+                let leaves = stream_caller.read_as_caller(&guard, seen).await?;
+                left = left.saturating_sub(leaves.len());
+                if !leaves.is_empty() {
+                    yield wire::SearchResponse { leaves };
+                }
             }
         }
     }
 }
 
-fn tile_error(path: &str, error: TileError) -> ApiError {
+pub(super) fn tile_error(path: &str, error: TileError) -> ApiError {
     match error {
         TileError::NotCheckpointed { checkpoint_size } => ApiError::OutsideAuditLog {
             item_name: path.to_owned(),
@@ -270,6 +290,10 @@ fn tile_error(path: &str, error: TileError) -> ApiError {
             ApiError::NotReady("that part of the audit log is still being replicated")
         }
         error @ TileError::Erased => ApiError::Internal(error.to_string()),
+        TileError::Throttled => ApiError::RateLimited {
+            wait: THROTTLE_WAIT_MAX,
+        },
+        TileError::Released(error) => error.into(),
         TileError::Unreadable(error) => error.into(),
     }
 }
@@ -279,12 +303,17 @@ fn log_info(state: &State) -> Result<wire::LogInfo, ApiError> {
     let verifier = state
         .log_verifier()
         .ok_or(ApiError::NotReady("the cluster is not initialized"))?;
+    let storage = state.audit_storage();
     Ok(wire::LogInfo {
         origin: verifier.name().to_owned(),
         vkey: verifier.to_string(),
         size: state.audit_size(),
         root: state.audit_root().to_vec(),
         epoch: state.epoch(),
+        first_available: storage.dropped,
+        first_local: storage.released,
+        archived: storage.archived,
+        archive_erased_end: storage.erased_end,
     })
 }
 
@@ -381,6 +410,15 @@ impl From<LeavesError> for ApiError {
                 size,
             },
             LeavesError::Store(error) => Self::Internal(error.to_string()),
+            LeavesError::Dropped { first_available } => Self::AuditDropped(first_available),
+            // The store's own errors name its address, which unauthenticated callers must not learn.
+            LeavesError::Archive(error) => Self::AuditArchive(match error.damaged_path() {
+                Some(path) => format!("its object {path} is missing or damaged"),
+                None => "this server cannot read it".to_owned(),
+            }),
+            LeavesError::NoArchive => {
+                Self::AuditArchive("this server has no `[audit.archive]` section".to_owned())
+            }
         }
     }
 }

@@ -258,7 +258,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             TileError::NotCheckpointed { .. } | TileError::NotRecorded => {
                 ApiError::NotReady("no checkpoint covers this audit event yet")
             }
-            error => ApiError::Internal(error.to_string()),
+            error => super::audit::tile_error("the audit event", error),
         })?;
         let leaf = Leaf::decode(proof.extra.as_slice()).unwrap_or_default();
         let got_by = leaf.issuance.map(|issuance| issuance.agent);

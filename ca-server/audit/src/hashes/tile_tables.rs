@@ -36,6 +36,14 @@ pub fn write(
     writer.remove_range(TILES, key, key.saturating_add(1))
 }
 
+/// Removes the tiles with keys in `start..end`.
+pub fn remove(writer: &RecordWriter, start: u64, end: u64) -> Result<(), StoreError> {
+    for table in PARTS {
+        writer.remove_range(table, start, end)?;
+    }
+    writer.remove_range(TILES, start, end)
+}
+
 pub fn read(reader: &RecordReader, key: u64) -> Result<Option<Vec<u8>>, StoreError> {
     let append = |table, tile: &mut Vec<u8>| {
         reader.range(table, key, key.saturating_add(1), |_, bytes| {

@@ -182,3 +182,25 @@ async fn how_far_it_is_is_read_as_it_was_noted() {
     assert_eq!(read.next, progress.next);
     assert_eq!(read.still_indexed, progress.still_indexed);
 }
+
+#[tokio::test(start_paused = true)]
+async fn erasure_skips_dropped_events_and_keeps_the_record_of_the_drop() {
+    let log = log_of(262);
+    log.drop_before(256);
+    log.append_leaf(&Leaf {
+        version: 1,
+        index: 262,
+        time_ms: at(262),
+        action: ACTION_AUDIT_DROP.into(),
+        ..Leaf::default()
+    });
+    let settings = Settings {
+        keep_changes_seconds: DAY,
+        ..Settings::default()
+    };
+    let retention = retention(&log, &SimDisk::new(1), DeliveryProgress::default()).await;
+    retention.erase(&settings, at(300), ALL).await.unwrap();
+    let leaves = log.read(256, 263, usize::MAX).await.unwrap();
+    let erased = (256..).zip(&leaves).filter(|(_, leaf)| is_erased(leaf));
+    assert!(erased.map(|(index, _)| index).eq([257, 260]));
+}

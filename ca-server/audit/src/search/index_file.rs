@@ -39,6 +39,8 @@ pub struct LastIndexedLeaf {
     pub leaves_per_segment: u32,
     /// Hash of the last leaf.
     pub leaf_hash: Hash,
+    /// Index of the first leaf in the file. It is omitted while it is 0, so that older releases can read the file.
+    pub first_leaf: u64,
 }
 
 /// The index file, which is created lazily.
@@ -81,20 +83,25 @@ impl IndexFile {
             return Ok((Vec::new(), None));
         }
         let reading = self.database()?.read()?;
-        let mut summaries = Vec::new();
+        let (mut summaries, mut first_segment) = (Vec::new(), None);
         reading.range(SUMMARIES, 0, u64::MAX, |segment_number, bytes| {
+            let place = segment_number.saturating_sub(*first_segment.get_or_insert(segment_number));
             let summary =
-                SegmentSummary::decode(&bytes).filter(|_| segment_number == summaries.len() as u64);
+                SegmentSummary::decode(&bytes).filter(|_| place == summaries.len() as u64);
             summaries.push(summary.ok_or_else(|| damaged(format!("summaries/{segment_number}")))?);
             Ok(true)
         })?;
-        let mark = match reading.get_named(META, LAST_INDEXED_LEAF_KEY)? {
-            Some(bytes) => {
-                Some(LastIndexedLeaf::decode(&bytes).ok_or_else(|| damaged("meta/shape".into()))?)
-            }
-            None => None,
+        let Some(first_segment) = first_segment else {
+            return Ok((summaries, None));
         };
-        Ok((summaries, mark))
+        let mark = reading.get_named(META, LAST_INDEXED_LEAF_KEY)?;
+        let mark = mark.and_then(|bytes| LastIndexedLeaf::decode(&bytes));
+        let mark = mark.filter(|mark| mark.first_segment() <= first_segment);
+        let mut mark = mark.ok_or_else(|| damaged("meta/shape".into()))?;
+        // Segments may have been released since the last one was written.
+        let start = first_segment.saturating_mul(mark.leaves_per_segment.into());
+        mark.first_leaf = mark.first_leaf.max(start);
+        Ok((summaries, Some(mark)))
     }
 
     fn database(&mut self) -> Result<Arc<ChecksummedDatabase>, StoreError> {
@@ -141,13 +148,35 @@ impl IndexFile {
         Ok(())
     }
 
+    /// Moves the open database into a new handle.
+    pub fn take(&mut self) -> Self {
+        let taken = self.clone();
+        (self.database, self.failed) = (None, None);
+        taken
+    }
+
+    /// Removes the segments before `first_segment`, and returns their space to the file system. This call blocks.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn remove_segments_before(&self, first_segment: u64) -> Result<(), StoreError> {
+        let database = self.database.as_ref().ok_or(CLOSED)?;
+        database.write(|writing| {
+            for bucket in 0..TERM_BUCKETS {
+                writing.remove_range(POSTINGS, key(bucket, 0), key(bucket, first_segment))?;
+            }
+            writing.remove_range(SUMMARIES, 0, first_segment)
+        })?;
+        database.reclaim_space(&*self.disk)
+    }
+
     pub fn remove_all(&mut self) {
         self.database = None;
         self.failed = None;
         if self.disk.exists(&self.path).unwrap_or(false)
             && let Err(error) = self.disk.remove_file(&self.path)
         {
-            tracing::warn!(%error, path = %self.path.display(), "failed to remove a corrupt search index");
+            tracing::warn!(%error, path = %self.path.display(), "failed to remove the search index");
         }
     }
 
@@ -216,19 +245,29 @@ impl IndexFile {
 }
 
 impl LastIndexedLeaf {
+    pub fn first_segment(self) -> u64 {
+        self.first_leaf / u64::from(self.leaves_per_segment.max(1))
+    }
+
     fn encode(&self) -> Vec<u8> {
-        [
-            &self.leaves_per_segment.to_be_bytes()[..],
-            &self.leaf_hash[..],
-        ]
-        .concat()
+        let mut bytes = self.leaves_per_segment.to_be_bytes().to_vec();
+        bytes.extend(self.leaf_hash);
+        if self.first_leaf > 0 {
+            bytes.extend(self.first_leaf.to_be_bytes());
+        }
+        bytes
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (leaves_per_segment, leaf_hash) = bytes.split_first_chunk::<4>()?;
+        let (leaves_per_segment, rest) = bytes.split_first_chunk::<4>()?;
+        let (leaf_hash, first_leaf) = rest.split_first_chunk()?;
         Some(Self {
             leaves_per_segment: u32::from_be_bytes(*leaves_per_segment),
-            leaf_hash: leaf_hash.try_into().ok()?,
+            leaf_hash: *leaf_hash,
+            first_leaf: match first_leaf {
+                [] => 0,
+                bytes => u64::from_be_bytes(bytes.try_into().ok()?),
+            },
         })
     }
 }

@@ -1,4 +1,6 @@
 //! Counts issued SVIDs per time interval. The cost is independent of the number of events outside the intervals.
+//!
+//! Only local events are counted, because the archive has no index.
 
 use std::iter::from_fn;
 use std::ops::Range;
@@ -149,6 +151,13 @@ impl SearchIndex {
     /// Converts ascending timestamps to the ranges of events between them.
     async fn intervals(&self, times_ms: &[i64]) -> Result<Vec<Range<u64>>, SearchError> {
         let size = self.caught_up().await?;
+        let Range {
+            start,
+            end: indexed,
+        } = self.covered();
+        if start > self.first_local() || indexed < size {
+            return Err(SearchError::NotReady { indexed, size });
+        }
         let bounds = stream::iter(times_ms.to_vec()).map(|time| self.first_leaf_since(time, size));
         let bounds: Vec<u64> = bounds.buffered(READS_MAX).try_collect().await?;
         let ends = bounds.iter().skip(1);

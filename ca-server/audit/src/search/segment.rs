@@ -82,9 +82,18 @@ pub struct OpenSegment {
 }
 
 impl OpenSegment {
+    /// Creates a segment whose first `offset` leaves are not indexed.
+    #[must_use]
+    pub fn starting_at(offset: u64) -> Self {
+        Self {
+            leaf_count: u32::try_from(offset).unwrap_or(u32::MAX),
+            ..Self::default()
+        }
+    }
+
     /// Indexes the next leaves.
     pub fn append_leaves(&mut self, leaves: &[Bytes]) {
-        if self.leaf_count == 0 {
+        if self.postings.is_empty() {
             self.postings.push((SearchTerm::prefix_marker(), 0));
         }
         self.index_leaves_at(self.leaf_count.into(), leaves);

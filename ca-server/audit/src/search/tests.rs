@@ -1,7 +1,9 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+mod released;
+
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::StreamExt as _;
 use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_governance::role::{OperatorRole, Permission, ScopedRole};
 use mintmark_identity::entropy::{Entropy, SeededEntropy, draw_u64};
@@ -226,8 +228,8 @@ fn event(index: u64, action: &str, path: &str) -> Leaf {
 
 async fn found_within(index: &SearchIndex, paths: &[&str]) -> Vec<u64> {
     let found = index.find_within(&tenant_of(paths), LeafQuery::default(), false);
-    let indexes = found.map_ok(|found| found.leaf.index);
-    indexes.try_collect().await.unwrap()
+    let found = found.try_concat().await.unwrap();
+    found.iter().map(|found| found.leaf.index).collect()
 }
 
 #[tokio::test]

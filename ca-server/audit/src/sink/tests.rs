@@ -412,3 +412,26 @@ async fn after_a_restore_a_sink_goes_on_if_the_log_has_not_parted_before() {
         running.tasks.shutdown(Duration::from_secs(1)).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_sink_starts_at_the_window_and_an_old_one_continues_from_the_archive() {
+    for (next, first) in [(0, 512), (100, 256), (300, 300), (512, 512)] {
+        let leaves = FakeLog::new(520);
+        leaves.drop_before(256);
+        leaves.release(512);
+        let last = u64::checked_sub(next, 1).map(|index| {
+            let document = LeafDocument::decode(index, &crate::tail::fake::leaf(index));
+            LastDeliveredLeaf::from(&document.unwrap())
+        });
+        let sink = Recorder::new(SinkPosition {
+            next,
+            last,
+            ..SinkPosition::default()
+        });
+        let running = start(&leaves, &sink);
+        tokio::time::sleep(LINGER).await;
+        assert_eq!(*sink.0.got.borrow(), Vec::from_iter(first..520), "{next}");
+        assert_eq!(running.failures.get(), 0);
+        assert_eq!(leaves.archive.requests(), u64::from(first < 512));
+    }
+}

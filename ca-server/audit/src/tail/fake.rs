@@ -4,12 +4,17 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mintmark_archive::ArchivePart;
+use mintmark_archive::testing::MemoryStore;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_tlog::Frontier;
+use mintmark_tlog::checked_tiles::edge_tiles;
 use prost::Message as _;
 use tokio::sync::watch;
 
 use super::*;
+use crate::archive::Archive;
+use crate::released::ReleasedLog;
 
 /// A fake log that tests append leaves to.
 #[derive(Debug)]
@@ -22,6 +27,11 @@ pub(crate) struct FakeLog {
     /// Number of leaves read so far.
     read: AtomicU64,
     pub(crate) origin: Mutex<Option<String>>,
+    pub(crate) archive: MemoryStore,
+    released: ReleasedLog,
+    pub(crate) storage: Mutex<AuditStorage>,
+    /// A boundary up to which the next read drops the log, before it looks for its leaves.
+    pub(crate) drop_during_read: Mutex<Option<u64>>,
 }
 
 /// Returns the canonical bytes of an arbitrary leaf.
@@ -42,7 +52,13 @@ pub(crate) fn leaf(index: u64) -> Bytes {
 
 impl FakeLog {
     pub(crate) fn new(leaf_count: u64) -> Arc<Self> {
+        let archive = MemoryStore::default();
+        let store = Arc::new(archive.clone());
         let log = Self {
+            archive,
+            released: ReleasedLog::new(Archive::new(store, String::new(), Duration::ZERO)),
+            storage: Mutex::default(),
+            drop_during_read: Mutex::default(),
             leaves: Mutex::default(),
             size: watch::Sender::new(0),
             absent: Mutex::default(),
@@ -68,6 +84,26 @@ impl FakeLog {
         let mut leaves = self.leaves.lock().unwrap();
         leaves.push(leaf.encode_to_vec().into());
         self.size.send_replace(leaves.len() as u64);
+    }
+
+    /// Moves the leaves before `size` to the directory `1` of the archive.
+    pub(crate) fn release(&self, size: u64) {
+        let leaves = self.leaves.lock().unwrap();
+        self.archive
+            .put_tiles("1", &leaves[..usize::try_from(size).unwrap()]);
+        let edge = edge_tiles(size).map(|tile| self.archive.remove(&format!("1/{tile}")));
+        let mut storage = self.storage.lock().unwrap();
+        storage.edge_tiles = edge.map(|tile| tile.unwrap().to_vec()).collect();
+        storage.released = size;
+        storage.parts = vec![ArchivePart {
+            log: "1".to_owned(),
+            first: 0,
+        }];
+    }
+
+    pub(crate) fn drop_before(&self, size: u64) {
+        self.release(size);
+        self.storage.lock().unwrap().dropped = size;
     }
 
     /// Overwrites a stored leaf, to simulate tampering.
@@ -106,6 +142,24 @@ impl CommittedLeaves for FakeLog {
         }
     }
 
+    fn first_local(&self) -> u64 {
+        self.storage.lock().unwrap().released
+    }
+
+    fn first_available(&self) -> u64 {
+        self.storage.lock().unwrap().dropped
+    }
+
+    fn storage(&self) -> (AuditStorage, TreePrefix) {
+        let storage = self.storage.lock().unwrap().clone();
+        let prefix = TreePrefix::from_tiles(storage.released, &storage.edge_tiles);
+        (storage, prefix.unwrap())
+    }
+
+    async fn read_released_tile(&self, level: u8, number: u64) -> Result<Vec<Hash>, LeavesError> {
+        self.released.hash_tile(self, level, number).await
+    }
+
     async fn wait_for_growth(&self, size: u64) {
         let mut sizes = self.size.subscribe();
         sizes.wait_for(|now| *now > size).await.unwrap();
@@ -126,6 +180,12 @@ impl CommittedLeaves for FakeLog {
         bytes_max: usize,
     ) -> Result<Vec<Bytes>, LeavesError> {
         assert!(start < end, "nobody asks for nothing");
+        if let Some(size) = self.drop_during_read.lock().unwrap().take() {
+            self.drop_before(size);
+        }
+        if start < self.first_local() {
+            return self.released.read(self, start..end, bytes_max).await;
+        }
         if let Some(absent) = *self.absent.lock().unwrap()
             && absent < end
         {

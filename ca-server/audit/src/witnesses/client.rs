@@ -16,6 +16,7 @@ use mintmark_tlog::witness::{AddCheckpoint, TREE_SIZE_CONTENT_TYPE, parse_size_r
 use thiserror::Error;
 
 use crate::hashes::{HashStore, HashesError};
+use crate::tail::LeavesError;
 
 /// Timeout per request, from connecting to the last byte of the response.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +38,11 @@ pub enum CosignError {
     /// This server lacks the hashes for a consistency proof.
     #[error("this server has no proof for it yet")]
     Proof(#[source] HashesError),
+    /// The hashes that connect the witness's last checkpoint to this one no longer exist.
+    #[error(
+        "its last checkpoint, with {0} events, is in the dropped part of the log; its operator has to reset this log"
+    )]
+    BehindDroppedEvents(u64),
     /// The log is not registered with the witness. The witness's operator must add it.
     #[error("it does not know this log; its operator has to add the key of the log")]
     UnknownLog,
@@ -106,8 +112,16 @@ impl WitnessClient {
         old_size: u64,
     ) -> Result<SignedNote, CosignError> {
         let mut old_size = old_size.min(size);
-        for _ in 0..TRIES {
+        for attempt in 0..TRIES {
             let proof = hashes.prove_consistency(old_size, size).await;
+            if let Err(HashesError::Leaves(LeavesError::Dropped { .. })) = proof {
+                if attempt > 0 {
+                    return Err(CosignError::BehindDroppedEvents(old_size));
+                }
+                // The witness may have been reset since. If not, it responds with its size.
+                old_size = 0;
+                continue;
+            }
             let request = AddCheckpoint {
                 old_size,
                 proof: proof.map_err(CosignError::Proof)?,

@@ -22,6 +22,9 @@ use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::witness::{AddCheckpoint, CosignRefusal as No, TREE_SIZE_CONTENT_TYPE};
 
 use super::*;
+use crate::hashes::HashRecorder;
+use crate::tail::CommittedLeaves as _;
+use crate::tail::fake::FakeLog;
 use crate::tests::{Server, machine};
 
 /// Long enough for several rounds, in the time of tests.
@@ -295,4 +298,41 @@ async fn a_log_that_rests_is_cosigned_again_and_a_missing_quorum_is_seen() {
     tokio::time::sleep(Duration::from_secs(1_200)).await;
     assert!(missing(&site) > Duration::from_secs(1_000));
     assert!(site.problem_of(1).contains("502"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_witness_catches_up_through_the_archive_but_needs_a_reset_after_a_drop() {
+    let (site, log) = (Site::new().await, FakeLog::new(10));
+    let fake = site.fakes.first().unwrap();
+    let client =
+        WitnessClient::new(&site.host, fake.signer.key().clone(), "http://w1/log/").unwrap();
+    let hashes = HashStore::open(Arc::clone(&site.host.disk), "/hashes.redb".as_ref()).unwrap();
+    let hashes = hashes.with_released_tiles(Some(log.clone()));
+    let cosign = async |old_size| {
+        HashRecorder::new(log.clone(), hashes.clone())
+            .catch_up()
+            .await
+            .unwrap();
+        let head = log.head();
+        let checkpoint = Checkpoint {
+            origin: LOG_ORIGIN.to_owned(),
+            size: head.size,
+            root: head.root,
+        };
+        let note = log_signer().sign(&checkpoint.to_text()).unwrap();
+        client.cosign(&hashes, note, head.size, old_size).await
+    };
+    cosign(0).await.unwrap();
+    log.append(290);
+    log.release(256);
+    cosign(10).await.unwrap();
+    assert_eq!(log.archive.requests(), 1);
+    log.append(300);
+    log.drop_before(512);
+    assert!(matches!(
+        cosign(300).await,
+        Err(CosignError::BehindDroppedEvents(300))
+    ));
+    *fake.last.lock().unwrap() = None;
+    cosign(300).await.unwrap();
 }

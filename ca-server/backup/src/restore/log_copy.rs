@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
 
-use mintmark_events::document::ChangeDocument;
 use mintmark_events::document::HIDDEN_ID_PREFIX;
+use mintmark_events::document::{ChangeDocument, LeafDocument};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{EntryChange, FederationChange, GrantChange, Leaf};
 use mintmark_state::erased::LOST_LEAF_ACTION;
@@ -271,6 +271,8 @@ pub struct LostPeriod {
     pub last_epoch: u64,
     /// Events that may be denials or may reverse a denial, with their log indexes.
     events: Vec<(u64, LostDenial)>,
+    /// The same for each log that an earlier restore started in the archive, oldest first.
+    later_logs: Vec<Vec<(u64, LostDenial)>>,
 }
 
 /// Reads a copy in the JSON Lines format produced by `[[audit.file]]` and `mintmark audit tail --from 0 -o json`. The
@@ -305,18 +307,19 @@ pub fn read_log_copy(
 }
 
 /// Like `read_log_copy`, but for a running cluster whose events are provided by `known_leaves`. The lost period starts
-/// at the first event that differs.
+/// at the first event that differs. Events before `first_available` were dropped, and are not compared.
 ///
 /// # Errors
 /// If the copy is unusable, or `known_leaves` fails.
 pub async fn read_log_copy_after_fork<E: From<LogCopyError>>(
     input: impl BufRead,
+    first_available: u64,
     mut known_leaves: impl AsyncFnMut(u64) -> Result<Option<KnownLeaf>, E>,
 ) -> Result<LostPeriod, E> {
-    let (mut copy, mut shared, mut split) = (LogCopyReader::default(), 0, None);
+    let (mut copy, mut shared, mut split) = (LogCopyReader::default(), first_available, None);
     for line in lines(input) {
         let line = line?;
-        if split.is_none() {
+        if split.is_none() && line.index >= first_available {
             let leaf = known_leaves(line.index).await?;
             match leaf.is_some_and(|leaf| leaf.agrees(&line) != Some(false)) {
                 true => shared = line.index.saturating_add(1),
@@ -326,12 +329,12 @@ pub async fn read_log_copy_after_fork<E: From<LogCopyError>>(
         copy.take(line, split.unwrap_or(u64::MAX))?;
     }
     let known_leaves = split.unwrap_or(shared);
-    Ok(copy.finish(known_leaves, shared > 0)?)
+    Ok(copy.finish(known_leaves, shared > first_available)?)
 }
 
 /// The state accumulated while reading a copy.
 #[derive(Default)]
-struct LogCopyReader {
+pub(super) struct LogCopyReader {
     /// The lost events, keyed by index. Most events are irrelevant and are stored as `None`.
     lost: BTreeMap<u64, Option<LostDenial>>,
     last: Option<(u64, String)>,
@@ -369,6 +372,17 @@ impl LogCopyReader {
         Ok(())
     }
 
+    /// Takes an event from a source that has no gaps, so irrelevant events need not be remembered.
+    pub(super) fn take_leaf(&mut self, leaf: Leaf) -> Option<()> {
+        let index = leaf.index;
+        let text = serde_json::to_string(&LeafDocument::from(leaf)).ok()?;
+        self.take(serde_json::from_str(&text).ok()?, 0).ok()?;
+        if self.lost.get(&index).is_some_and(Option::is_none) {
+            self.lost.remove(&index);
+        }
+        Some(())
+    }
+
     fn finish(self, known: u64, overlaps_known_log: bool) -> Result<LostPeriod, LogCopyError> {
         let end = self.last.as_ref().map(|(last, _)| last.saturating_add(1));
         if end.is_none_or(|end| end < known) {
@@ -384,15 +398,20 @@ impl LogCopyReader {
                 first_missing_leaf: missing,
             });
         }
+        Ok(self.into_period(overlaps_known_log))
+    }
+
+    pub(super) fn into_period(self, overlaps_known_log: bool) -> LostPeriod {
         let events = self.lost.into_iter();
         let events = events.filter_map(|(index, event)| Some((index, event?)));
-        Ok(LostPeriod {
+        LostPeriod {
             until: self.last.and_then(|(_, time)| time.parse().ok()),
             overlaps_known_log,
             last_activated_authority: self.last_activated_authority,
             last_epoch: self.last_epoch,
             events: join_continuations(events),
-        })
+            later_logs: Vec::new(),
+        }
     }
 }
 
@@ -471,6 +490,16 @@ fn event(line: Line, at: Timestamp) -> Option<LostDenial> {
 }
 
 impl LostPeriod {
+    /// Adds the events of a log that an earlier restore started.
+    pub(super) fn add_later_log(&mut self, later: Self) {
+        self.until = self.until.max(later.until);
+        self.last_epoch = self.last_epoch.max(later.last_epoch);
+        if later.last_activated_authority.is_some() {
+            self.last_activated_authority = later.last_activated_authority;
+        }
+        self.later_logs.push(later.events);
+    }
+
     /// Returns the denials selected by `should_include` in log order, keeping only the last change to each object.
     ///
     /// # Errors
@@ -479,8 +508,32 @@ impl LostPeriod {
         &self,
         should_include: impl Fn(DenialKind, Timestamp) -> bool,
     ) -> Result<Vec<LostDenial>, LogCopyError> {
+        let mut denials = Self::denials_in(&self.events, &should_include)?;
+        // The backup cannot authenticate a later log, so such a log only adds denials. In particular, its evictions
+        // must not lift bans. It also repeats the denials that its own restore replayed.
+        for events in &self.later_logs {
+            let mut later = Self::denials_in(events, &should_include)?;
+            let mut settled = BTreeSet::new();
+            for one in &denials {
+                let object = (one.kind(), &*one.subject);
+                match &*one.action {
+                    "agent.ban" | "entry.delete" => settled.insert(object),
+                    "agent.evict" | "agent.replace-key" => settled.remove(&object),
+                    _ => false,
+                };
+            }
+            later.retain(|one| !settled.contains(&(one.kind(), &*one.subject)));
+            denials.append(&mut later);
+        }
+        Ok(denials)
+    }
+
+    fn denials_in(
+        events: &[(u64, LostDenial)],
+        should_include: &dyn Fn(DenialKind, Timestamp) -> bool,
+    ) -> Result<Vec<LostDenial>, LogCopyError> {
         let (mut last, mut new, mut deleted) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        for (index, event) in &self.events {
+        for (index, event) in events {
             let is_wanted = event
                 .kind()
                 .is_none_or(|kind| should_include(kind, event.at));

@@ -6,9 +6,9 @@ use mintmark_consensus::store::leaves::{LeafStore, ReadLeavesError};
 /// Bytes of leaves copied per read.
 const LEAVES_BYTES: usize = 1024 * 1024;
 
-/// Copies all audit leaves available on this server, leaving gaps where leaves are missing.
+/// Copies the audit leaves that `to` has not released, leaving gaps where leaves are missing.
 pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), StoreError> {
-    let (mut next, end) = (0, from.size());
+    let (mut next, end) = (to.first_local(), from.size());
     while next < end {
         match from.read(next, end, LEAVES_BYTES).await {
             Ok(leaves) => {
@@ -32,6 +32,7 @@ pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), StoreEr
                 );
                 next = next.saturating_add(1);
             }
+            Err(ReadLeavesError::Released { first_local }) => next = first_local,
             Err(ReadLeavesError::BeyondEnd { .. }) => break,
             Err(ReadLeavesError::Store(error)) => return Err(error),
         }

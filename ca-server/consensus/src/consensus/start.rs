@@ -22,6 +22,7 @@ use crate::election::ElectionTimer;
 use crate::failure_detector::FailureDetector;
 use crate::formats::MemberFormatVersions;
 use crate::heartbeat::HeartbeatSender;
+use crate::leaf_release::follow_boundary;
 use crate::leaf_retention::LeafRetentionTracker;
 use crate::log_store::LogStore;
 use crate::lost_leaves::LostLeaves;
@@ -215,8 +216,15 @@ impl<S: ReplicatedState> Consensus<S> {
             },
             stop: tasks.cancellation_token(),
         };
-        // Backfill runs at normal priority because it hashes the whole audit log and commits do not depend on it.
-        ordinary_tasks.spawn("audit leaf backfill", backfill.run());
+        let release = follow_boundary(inner.raft.clone(), inner.machine.clone());
+        // Both run at normal priority because they process the whole audit log and commits do not depend on them.
+        ordinary_tasks.spawn("audit leaves", async move {
+            tokio::select! {
+                biased;
+                () = Box::pin(backfill.run()) => {}
+                () = Box::pin(release) => {}
+            }
+        });
         let watch_over = until(
             tasks.cancellation_token(),
             inner.membership.clone().finish_interrupted_changes(),

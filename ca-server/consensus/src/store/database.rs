@@ -4,18 +4,23 @@
 //! - Readers are isolated from the writer.
 //! - A file whose creation was interrupted by a power failure is recreated. Any other invalid file is rejected.
 
+mod reclaim;
+mod shared;
+
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::task::panic_message;
+use parking_lot::FairMutex;
 use redb::{
-    Builder, Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition,
-    TableError, WriteTransaction,
+    Builder, ReadTransaction, ReadableTable, TableDefinition, TableError, WriteTransaction,
 };
 use tokio::sync::watch;
 
+use self::reclaim::SpaceUsage;
+use self::shared::{ReadGuard, SharedDatabase};
 use super::StoreError;
 use super::record;
 
@@ -80,7 +85,10 @@ pub fn is_partially_created(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
 #[derive(Debug)]
 pub struct ChecksummedDatabase {
     file: &'static str,
-    database: Database,
+    database: SharedDatabase,
+    /// Held for each write. Unlike `redb`'s own lock it is fair, so a series of writes cannot starve another writer.
+    writer: FairMutex<()>,
+    space: SpaceUsage,
     commit: CommitMode,
     /// The first write failure, after which no write is attempted.
     fault: watch::Sender<Option<StoreError>>,
@@ -120,7 +128,12 @@ impl ChecksummedDatabase {
             .map_err(|source| StoreError::io(file, source))?;
         Ok(Self {
             file,
-            database,
+            database: SharedDatabase::new(database),
+            writer: FairMutex::new(()),
+            space: SpaceUsage {
+                path: path.to_owned(),
+                bytes_per_record: 0.into(),
+            },
             commit,
             fault: watch::Sender::new(None),
         })
@@ -140,6 +153,7 @@ impl ChecksummedDatabase {
         &self,
         work: impl FnOnce(&RecordWriter) -> Result<R, StoreError>,
     ) -> Result<R, StoreError> {
+        let _turn = self.writer.lock();
         if self.has_failed() {
             return Err(StoreError::Closed { file: self.file });
         }
@@ -183,17 +197,17 @@ impl ChecksummedDatabase {
         Ok(result)
     }
 
-    /// Opens a consistent read view. May block for one page read.
+    /// Opens a consistent read view. May block for one page read, or while [`Self::reclaim_space`] runs.
     ///
     /// # Errors
     /// Fails on a disk error.
     pub fn read(&self) -> Result<RecordReader, StoreError> {
+        let begun = self.database.begin_read();
+        let (transaction, guard) = begun.map_err(|source| StoreError::io(self.file, source))?;
         Ok(RecordReader {
             file: self.file,
-            transaction: self
-                .database
-                .begin_read()
-                .map_err(|source| StoreError::io(self.file, source))?,
+            transaction,
+            _guard: guard,
         })
     }
 }
@@ -272,6 +286,7 @@ impl RecordWriter {
 pub struct RecordReader {
     file: &'static str,
     transaction: ReadTransaction,
+    _guard: ReadGuard,
 }
 
 impl RecordReader {

@@ -157,6 +157,25 @@ impl PackedBlocks {
     }
 }
 
+/// Returns the lowest index in either layout.
+pub fn first_stored(reader: &RecordReader) -> Result<Option<u64>, StoreError> {
+    let row = reader.first_and_last_index(ROWS)?.map(|(first, _)| first);
+    let block = reader.first_and_last_index(BLOCKS)?;
+    let block = block.map(|(key, _)| leaves_of(key >> PART_BITS).start);
+    Ok(row.into_iter().chain(block).min())
+}
+
+/// Removes the rows and whole blocks below `end`.
+pub fn remove_below(writer: &RecordWriter, end: u64) -> Result<(), StoreError> {
+    writer.remove_range(ROWS, 0, end)?;
+    writer.remove_range(BLOCKS, 0, keys_of(end / BLOCK_LEAVES).start)
+}
+
+/// Returns the first leaf of the block that contains `index`.
+pub fn block_start(index: u64) -> u64 {
+    leaves_of(index / BLOCK_LEAVES).start
+}
+
 fn leaves_of(block: u64) -> Range<u64> {
     let first = block.saturating_mul(BLOCK_LEAVES);
     first..first.saturating_add(BLOCK_LEAVES)

@@ -6,6 +6,10 @@
 //! - New leaves are buffered, and written before every checkpoint ([`LeafStore::flush`]) or when the buffer is full. A
 //!   crash loses nothing, because the log is replayed from the checkpoint.
 //! - A damaged or unreadable leaf is marked missing, and restored from the log or from peers (`crate::backfill`).
+//! - A released leaf is neither readable nor missing, and is never stored again.
+
+mod hold;
+mod release;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,7 +25,9 @@ use mintmark_tlog::leaf_hash;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use thiserror::Error;
+use tokio::sync::{Notify, watch};
 
+pub use self::hold::LeafHold;
 use super::database::{ChecksummedDatabase, CommitMode, NamedTable, PageVerification};
 use super::leaf_tables::{PackedBlocks, StoredRange};
 use super::ranges::RangeSet;
@@ -46,6 +52,9 @@ pub enum ReadLeavesError {
         /// The first such leaf.
         first_unreadable: u64,
     },
+    /// The range starts before the leaves that servers keep.
+    #[error("this server has released the audit events before {first_local}")]
+    Released { first_local: u64 },
     /// The range extends past the end of the tree.
     #[error("the audit log has {end} leaves")]
     BeyondEnd {
@@ -69,6 +78,9 @@ struct Manifest {
 struct LeafRanges {
     manifest: Manifest,
     manifest_changed: bool,
+    first_local: u64,
+    /// The first leaf of each [`LeafHold`].
+    holds: Vec<u64>,
     /// Leaves that are not on disk yet.
     waiting: BTreeMap<u64, Bytes>,
     /// Stored leaves read ahead for comparison during replay.
@@ -82,6 +94,11 @@ struct Shared {
     /// Serializes flushes, so that leaves are written in order.
     writing: tokio::sync::Mutex<()>,
     is_compact: AtomicBool,
+    /// Publishes [`LeafRanges::first_local`].
+    first_local: watch::Sender<u64>,
+    deletion_due: Notify,
+    /// Held while released leaves are deleted, which can delay a flush for seconds.
+    deleting: tokio::sync::Mutex<()>,
 }
 
 /// One member's audit leaves. Clones share the store.
@@ -118,6 +135,9 @@ impl LeafStore {
             }),
             writing: tokio::sync::Mutex::new(()),
             is_compact: AtomicBool::new(false),
+            first_local: watch::Sender::new(0),
+            deletion_due: Notify::new(),
+            deleting: tokio::sync::Mutex::new(()),
         })))
     }
 
@@ -133,7 +153,7 @@ impl LeafStore {
         self.0.is_compact.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of leaves in the tree, including missing ones.
+    /// Returns the number of leaves in the tree, including missing and released ones.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.memory().manifest.end
@@ -164,7 +184,9 @@ impl LeafStore {
                 Err(error) => return Err(error),
             }
         }
-        if self.memory().waiting.len() > BUFFERED_LEAVES_MAX {
+        let is_full = self.memory().waiting.len() > BUFFERED_LEAVES_MAX;
+        // `apply` must not wait for a deletion. Checkpoints flush the buffer in the meantime.
+        if is_full && let Ok(_no_deletion) = self.0.deleting.try_lock() {
             self.flush().await?;
         }
         Ok(())
@@ -200,6 +222,9 @@ impl LeafStore {
         let mut known = Vec::new();
         let mut memory = self.memory();
         for (index, leaf) in (first..).zip(leaves) {
+            if index < memory.first_local {
+                continue;
+            }
             let next = index.saturating_add(1);
             let manifest = &memory.manifest;
             let fetched = manifest.missing.first_within(index, next).is_some()
@@ -235,7 +260,7 @@ impl LeafStore {
         self.memory().manifest.missing.first_within(start, u64::MAX)
     }
 
-    /// The first leaf that cannot be read here.
+    /// The first leaf that is missing or unverified, or else the size of the tree.
     #[must_use]
     pub fn first_unreadable(&self) -> u64 {
         let memory = self.memory();
@@ -273,8 +298,9 @@ impl LeafStore {
     }
 
     /// Sets which leaves are lost and stored as placeholders. The change is persisted by the next flush.
-    pub fn set_lost(&self, lost: RangeSet) {
+    pub fn set_lost(&self, mut lost: RangeSet) {
         let mut memory = self.memory();
+        lost.remove(0, memory.first_local);
         memory.manifest.lost = lost;
         memory.manifest_changed = true;
     }
@@ -339,7 +365,7 @@ impl LeafStore {
         self.0.database.wait_for_failure().await
     }
 
-    /// Overwrites leaves with their placeholders. Skips leaves that are missing or unverified.
+    /// Overwrites leaves with their placeholders. Skips leaves that are released, missing or unverified.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -349,7 +375,7 @@ impl LeafStore {
                 let mut memory = self.memory();
                 for (index, left) in leaves {
                     let next = index.saturating_add(1);
-                    let is_here = next <= memory.manifest.end
+                    let is_here = (memory.first_local..memory.manifest.end).contains(&index)
                         && memory.manifest.first_unreadable(index, next).is_none();
                     if is_here {
                         memory.waiting.insert(index, left);
@@ -435,21 +461,23 @@ impl LeafStore {
         end: u64,
         bytes_max: usize,
     ) -> Result<Vec<Bytes>, ReadLeavesError> {
-        {
+        let check = || {
             let memory = self.memory();
-            let manifest = &memory.manifest;
+            let (manifest, first_local) = (&memory.manifest, memory.first_local);
+            if start < first_local.min(end) {
+                return Err(ReadLeavesError::Released { first_local });
+            }
             if end > manifest.end {
                 return Err(ReadLeavesError::BeyondEnd { end: manifest.end });
             }
             if let Some(first_unreadable) = absent(manifest) {
                 return Err(ReadLeavesError::NotFetchedYet { first_unreadable });
             }
-        }
+            Ok(())
+        };
+        check()?;
         let read = self.read_raw(start, end, bytes_max).await;
-        read.map_err(|error| match absent(&self.memory().manifest) {
-            Some(first_unreadable) => ReadLeavesError::NotFetchedYet { first_unreadable },
-            None => ReadLeavesError::Store(error),
-        })
+        read.map_err(|error| check().err().unwrap_or(ReadLeavesError::Store(error)))
     }
 
     /// Like [`LeafStore::read`], but includes unverified leaves and reports missing ones as a store error.
@@ -532,7 +560,8 @@ impl LeafRanges {
     /// existing gap are omitted, because a scan may find them one at a time.
     fn lose(&mut self, indexes: impl Iterator<Item = u64>) -> RangeSet {
         let manifest = &mut self.manifest;
-        let damaged = indexes.filter(|index| *index < manifest.end);
+        let kept = self.first_local..manifest.end;
+        let damaged = indexes.filter(|index| kept.contains(index));
         let damaged = RangeSet::from_pairs(damaged.map(|index| (index, index.saturating_add(1))));
         let mut new_gaps = RangeSet::default();
         for (start, end) in damaged.iter() {

@@ -23,11 +23,11 @@ use openraft::{EntryPayload, RaftLogReader};
 
 use super::harness::{CLUSTER, Strangers, address, admin, status_is};
 use super::log::{LOG_PATH, entries_of, entry, open_log, owner};
-use super::state::{Names, add};
+use super::state::{Names, RELEASES, add};
 use crate::log_store::LogStore;
 use crate::store::StoreError;
 use crate::type_config::{Entry, LogId, Snapshot, StorageError, Vote};
-use crate::{Consensus, OpenError, RaftConfig};
+use crate::{Consensus, OpenError, RaftConfig, ReplicatedState as _};
 
 /// The acknowledged contents of a log, and the unacknowledged writes that may also be present.
 #[derive(Debug, Default, Clone)]
@@ -513,6 +513,55 @@ async fn a_crash_at_any_operation_of_a_member_loses_nothing_acknowledged() {
     }
     println!("{crashes} crashes in {all} operations, {partly} commands that nobody was told of");
     assert!(crashes > share_of(100), "{crashes}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_at_any_operation_of_a_release_keeps_the_leaves_that_the_state_expects() {
+    let mut names: Vec<String> = (0..260).map(|number| format!("name {number}")).collect();
+    let disk = SimDisk::new(1);
+    let member = start(&disk, 1).await.unwrap();
+    member.live(&disk, &names[..1]).await;
+    let propose = |name: &String| member.consensus.propose(add(name), admin(), None);
+    futures_util::future::try_join_all(names[1..].iter().map(propose))
+        .await
+        .unwrap();
+    member.end().await;
+    let image = disk.image();
+    names = vec![RELEASES.to_owned(), "after".to_owned()];
+    let mut outcomes = [0, 0];
+    for operation in (0..).step_by(sample_or_exhaustive(13, 1)) {
+        let context = format!("crash at {operation}");
+        let disk = disk_of(&image, operation);
+        let member = start(&disk, 2).await.unwrap();
+        member.leads(&context).await;
+        disk.cut_power_at_operation(disk.operations().total() + operation);
+        let acknowledged = member.live(&disk, &names).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let is_done = disk.is_alive();
+        let before = *member.consensus.watch_first_local_leaf().borrow();
+        disk.cut_power();
+        member.end().await;
+
+        let member = start(&disk.restart(), 3).await.expect(&context);
+        let first_local = member.consensus.watch_first_local_leaf();
+        assert!(*first_local.borrow() >= before, "{context}");
+        let found = member.leads(&context).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let released = member.consensus.read(Names::released_size);
+        assert_eq!(*first_local.borrow(), released, "{context}");
+        assert!(released > 0 || acknowledged == 0, "{context}");
+        let kept = member
+            .consensus
+            .read_leaves(released..found.len() as u64, usize::MAX)
+            .await;
+        assert_eq!(kept.expect(&context), found[released as usize..]);
+        outcomes[usize::from(released > 0)] += 1;
+        member.end().await;
+        if is_done {
+            break;
+        }
+    }
+    assert!(outcomes[0] > 0 && outcomes[1] > 3, "{outcomes:?}");
 }
 
 #[tokio::test]

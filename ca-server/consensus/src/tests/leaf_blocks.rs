@@ -174,3 +174,19 @@ async fn a_crash_while_rows_become_a_block_loses_no_flushed_leaf() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_hold_delays_the_deletion_of_released_leaves() {
+    let store = blocks(&SimDisk::new(1));
+    write(&store, 0..300).await;
+    let hold = store.hold();
+    store.release(256);
+    store.wait_until_deletion_due().await;
+    store.delete_released().await.unwrap();
+    assert_eq!(hold.read(0, 300, usize::MAX).await.unwrap(), leaves(0..300));
+
+    drop(hold);
+    store.wait_until_deletion_due().await;
+    store.delete_released().await.unwrap();
+    assert!(store.read_raw(0, 1, usize::MAX).await.is_err());
+}

@@ -10,6 +10,7 @@ use mintmark_tlog::{Hash, leaf_hash};
 
 use super::cluster::with_leaves_on_disk_of_second;
 use super::harness::{Cluster, status_is};
+use super::state::RELEASES;
 use crate::store::leaves::ReadLeavesError;
 use crate::testing::CrashableDisk as _;
 use crate::{LeafHashes, NodeId};
@@ -33,6 +34,29 @@ async fn a_leaf_that_rotted_is_fetched_from_another_member() {
     assert!(absent, "{rotten:?}");
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(second.read_leaves(0..30, usize::MAX).await.unwrap(), names);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_leaf_at_the_released_boundary_is_replaced_by_its_hash() {
+    let names = ["old", "older", RELEASES, "new"];
+    let mut cluster = Cluster::of(1).await;
+    for name in names {
+        cluster.propose(1, name).await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.stop(1).await;
+    for leaf in [1, 2] {
+        cluster.disks[&1].damage("/data/leaves.redb", "leaves", leaf);
+    }
+    cluster.start(1).await;
+    let consensus = &cluster.nodes[&1].consensus;
+    let hashes = names.map(|name| leaf_hash(name.as_bytes()));
+    consensus.set_leaf_hashes(Arc::new(Recorded(hashes.to_vec())));
+    consensus.read_leaves(2..4, usize::MAX).await.unwrap_err();
+    tokio::time::sleep(Duration::from_secs(70)).await;
+    let leaves = consensus.read_leaves(2..4, usize::MAX).await.unwrap();
+    assert_eq!(stored_hash(&leaves[0]), hashes[2]);
+    assert_eq!(consensus.lost_leaf_count(), 1);
 }
 
 /// Hashes that were recorded.

@@ -13,6 +13,8 @@ use crate::replicated_state::{AppliedCommand, ReplicatedState};
 pub const RAISES_FORMAT: &str = "raise the format";
 /// A name that format 1 does not allow.
 pub const NEEDS_FORMAT_2: &str = "new feature";
+/// The name that releases the leaves of all earlier names.
+pub const RELEASES: &str = "release";
 
 /// Names in the order of their commands.
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -22,6 +24,7 @@ pub struct Names {
     pub time_ms: i64,
     keys: Vec<Vec<u8>>,
     frontier: Frontier,
+    released: u64,
 }
 
 impl Names {
@@ -87,6 +90,9 @@ impl ReplicatedState for Names {
         self.names.push(denial.subject.clone());
         let leaf = denial.subject.clone().into_bytes();
         let first_leaf_index = self.frontier.size();
+        if denial.subject == RELEASES {
+            self.released = first_leaf_index;
+        }
         self.frontier.push(leaf_hash(&leaf));
         AppliedCommand {
             result: pb::CommandResult {
@@ -123,6 +129,9 @@ impl ReplicatedState for Names {
             let Some(pb::command::Body::RecordDenial(denial)) = command.body else {
                 return Err("no name".into());
             };
+            if denial.subject == RELEASES {
+                state.released = state.frontier.size();
+            }
             state.frontier.push(leaf_hash(denial.subject.as_bytes()));
             state.names.push(denial.subject);
             state.keys.push(command.idempotency_key);
@@ -143,5 +152,17 @@ impl ReplicatedState for Names {
 
     fn audit_root(&self) -> [u8; 32] {
         self.frontier.root()
+    }
+
+    fn released_size(&self) -> u64 {
+        self.released
+    }
+
+    fn released_frontier(&self) -> Frontier {
+        let mut frontier = Frontier::new();
+        for name in &self.names[..self.released as usize] {
+            frontier.push(leaf_hash(name.as_bytes()));
+        }
+        frontier
     }
 }

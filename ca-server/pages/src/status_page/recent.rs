@@ -105,7 +105,7 @@ fn agents(sources: &StatusSources) -> Vec<AgentRow> {
 async fn last_leaves(sources: &StatusSources) -> Option<Vec<Leaf>> {
     let log = sources.audit.reader().leaves;
     let end = log.head().size;
-    let mut next = end.saturating_sub(LEAVES_MAX);
+    let mut next = end.saturating_sub(LEAVES_MAX).max(log.first_local());
     let mut leaves = Vec::new();
     while next < end {
         let read = read_when_stored(&*log, next, end, CHUNK_BYTES_MAX)

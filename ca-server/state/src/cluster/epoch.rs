@@ -183,6 +183,7 @@ impl State {
         self.vault.put_record(record);
         // The new log has its own origin, key and checkpoints.
         self.audit.forget_checkpoint();
+        self.storage.begin_epoch();
         self.witnesses.reset(context.now, None);
         // During the lost period, tokens may have been consumed or revoked, and requests may have had different
         // results.

@@ -215,6 +215,7 @@ impl State {
             return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         let ttls = check_settings(&settings)?;
+        self.storage.check_settings(&settings)?;
         if keeps_for_a_time(&settings) {
             self.check_format(FORMAT_AUDIT_ERASURE)?;
         }
@@ -266,11 +267,12 @@ impl State {
         }
     }
 
-    /// Predicts whether a change of identity provider would be rejected. Servers call this before proposing the change
-    /// or requesting approval for it, regardless of the cluster format.
+    /// Predicts whether a change of identity provider or audit storage would be rejected. Servers call this before
+    /// proposing the change or requesting approval for it, regardless of the cluster format.
     #[must_use]
     pub fn precheck_settings(&self, actor: &Actor, new: &Settings) -> CommandResult {
-        let refused = self.check_emergencies_confirmed(actor, new).err();
+        let refused = self.storage.check_settings(new).err();
+        let refused = refused.or_else(|| self.check_emergencies_confirmed(actor, new).err());
         let mut result = refused
             .map(CommandRefusal::into_command_result)
             .unwrap_or_default();
@@ -427,7 +429,8 @@ fn kept(settings: &Settings) -> [u64; 3] {
 }
 
 /// Returns true if any class of leaves has a limited retention.
-fn keeps_for_a_time(settings: &Settings) -> bool {
+#[must_use]
+pub fn keeps_for_a_time(settings: &Settings) -> bool {
     kept(settings) != [0; 3]
 }
 

@@ -241,6 +241,7 @@ commands! {
     PrepareAuthority, ProveAuthority, PublishAuthority, ActivateAuthority, RetireAuthority,
     TaintAuthority, RevokeAuthority,
     SignCheckpoint,
+    RecordAuditArchive, ReleaseAuditEvents,
     ReplaceDataKey, ResealVaultRecords, DropDataKeys,
     CreateDelegation, EndDelegation,
     RecordDenial,

@@ -82,6 +82,8 @@ pub enum Event {
     SettingsChanged,
     /// A checkpoint of the audit log was accepted.
     CheckpointSigned,
+    /// Audit events were archived or released.
+    AuditStorageChanged,
     /// A federated trust domain's bundle was updated or removed.
     FederatedBundleChanged(TrustDomain),
     /// The set of identities that can obtain a role changed for a reason other than an entry or agent change, such as a

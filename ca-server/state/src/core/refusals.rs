@@ -397,6 +397,22 @@ refusals! {
     349 NotAuthorized secret_not_for_entry(name, id) "workloads of entry {id} are not authorized to read secret {name}";
     350 NotAuthorized secret_not_for_caller() "secrets can be read only by workloads, or through a server's admin socket";
 
+    // The audit archive and the local window.
+    600 Conflict retention_with_archive()
+        "audit events cannot be erased, because the log is archived as immutable objects; to limit disk use, set \
+         --audit-keep-local";
+    601 Conflict archive_with_retention()
+        "the audit log cannot be archived while it has a retention period, because archived events cannot be erased; \
+         set --audit-keep-issuances, --audit-keep-denials and --audit-keep-changes to forever";
+    602 Conflict window_without_archive()
+        "--audit-keep-local requires an archive, and the cluster has not written to one yet; configure \
+         [audit.archive] on every server and check `mintmark doctor`, or delete older events permanently with \
+         --audit-drop-unarchived true";
+    603 Conflict no_local_window() "audit events cannot be released, because --audit-keep-local is forever";
+    604 Conflict events_not_archived(size)
+        "the archive has no intact copy of the audit events before {size}; repair it, or accept the loss with \
+         --audit-drop-unarchived true";
+
     // The privilege model.
     400 OutOfRole leads_to_delegation(id)
         "{id} leads to a workload that another person has delegated to; retry when that delegation has ended, or ask an admin";

@@ -16,6 +16,7 @@ use crate::agents::instances::JoinedInstances;
 use crate::agents::join_tokens::JoinTokens;
 use crate::agents::tpm_enrolments::TpmEnrolments;
 use crate::audit::AuditTree;
+use crate::audit::storage::LogStorage;
 use crate::audit::witnesses::WitnessStatus;
 use crate::authorities::Authorities;
 use crate::authorities::bundle_pollers::RecentPollers;
@@ -108,6 +109,7 @@ impl State {
                 .governance_enabled_at()
                 .map_or(0, Timestamp::unix_millis),
             witnessing: self.witnesses.encode(),
+            audit_storage: self.storage.encode(),
             evictions: self.evictions.as_ref().map(Evictions::encode),
             approvals: self.approvals.encode(),
             incidents: self.incidents.encode(),
@@ -190,6 +192,8 @@ impl State {
                 .ok_or(invalid("detection"))?,
             ..Self::default()
         };
+        state.storage = LogStorage::decode(snapshot.audit_storage.take(), state.audit_size())
+            .ok_or(invalid("audit storage record"))?;
         state.cluster = ClusterRecord::decode(&snapshot, &state.authorities)?;
         state.restart_history(state.position());
         Ok(state)

@@ -13,6 +13,7 @@
 mod agents;
 mod approvals;
 mod audit;
+mod audit_storage;
 mod authenticators;
 mod authorities;
 mod changes;

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use super::FaultTarget::{Agent, AllServers, Server};
-use super::PlannedFaultKind::{Attestor, CutFromPeers, Isolate, ReachesOnly, Restart, SlowDisk};
+use super::PlannedFaultKind::{
+    Archive, Attestor, CutFromPeers, Isolate, ReachesOnly, Restart, SlowDisk,
+};
 use super::{OperatorAction, PlannedFault, PlannedFaultKind, SimulationPlan};
+use crate::sim::archive::{ArchiveFault, ArchiveKind, Victim};
 use crate::sim::local_faults::AttestorFault;
 use crate::sim::power_cuts::power_cut_script;
 
@@ -20,6 +23,10 @@ pub enum Script {
     AttestorOutage,
     /// Entries are deleted while their SVIDs are being reissued.
     RacingDeletions,
+    /// Servers release audit events while their write-once bucket fails in every way, and another server joins.
+    FailingBucket,
+    /// A single server releases audit events to a directory on its own disk, which is down for a while.
+    ArchiveDirectory,
 }
 
 impl Script {
@@ -63,14 +70,45 @@ impl Script {
                     (0..24).step_by(3).flat_map(racing_deletion).collect(),
                 )
             }
+            Self::FailingBucket => (bucket_faults(), vec![(30, 1, OperatorAction::Grow)]),
+            Self::ArchiveDirectory => (
+                vec![
+                    (6, 9, Archive(ArchiveFault::Down)),
+                    (24, 25, Restart(Server(1))),
+                ],
+                vec![],
+            ),
         };
         let mut plan = scripted_plan(seed, faults, actions);
-        if matches!(self, Self::StaleServer) {
+        let shape = &mut plan.shape;
+        match self {
             // The server's own SVID must outlast the partition.
-            plan.shape.svid_ttl_seconds = 60;
+            Self::StaleServer => shape.svid_ttl_seconds = 60,
+            Self::FailingBucket => {
+                (shape.archive, shape.spares) = (Some(ArchiveKind::WriteOnceBucket), 1)
+            }
+            Self::ArchiveDirectory => {
+                (shape.archive, shape.servers) = (Some(ArchiveKind::Directory), 1)
+            }
+            _ => {}
         }
         plan
     }
+}
+
+/// The first two last until their objects are due for release.
+fn bucket_faults() -> Vec<(u64, u64, PlannedFaultKind)> {
+    let faults = [
+        (0, 20, ArchiveFault::Lost(Victim::Recent)),
+        (0, 24, ArchiveFault::Altered(Victim::Recent)),
+        (30, 34, ArchiveFault::Slow(Duration::from_secs(1))),
+        (34, 38, ArchiveFault::DropsWrites),
+        (38, 44, ArchiveFault::Full),
+        (44, 52, ArchiveFault::Down),
+    ];
+    faults
+        .map(|(start, end, fault)| (start, end, Archive(fault)))
+        .into()
 }
 
 /// The update makes the agent request an SVID just as the deletion is committed.

@@ -24,7 +24,12 @@ pub(super) fn extend_shape(shape: &mut RunParameters) {
         _ => {}
     }
     // These runs already end with a long wait.
-    if shape.evicts || shape.partner || shape.key_services || !draws.gen_ratio(1, 3) {
+    if shape.evicts
+        || shape.partner
+        || shape.key_services
+        || shape.archive.is_some()
+        || !draws.gen_ratio(1, 3)
+    {
         return;
     }
     shape.long_outage = Some(match draws.gen_range(0..8) {

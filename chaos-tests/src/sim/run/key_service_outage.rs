@@ -177,8 +177,4 @@ impl Simulation<'_> {
         };
         inner.servers.keys().filter(reports).cloned().collect()
     }
-
-    fn violation(&self, property: &'static str, seen: String) -> InvariantViolation {
-        InvariantViolation::new(property, self.sim.elapsed(), seen)
-    }
 }

@@ -91,7 +91,7 @@ impl Simulation<'_> {
         Ok(())
     }
 
-    fn begin_fault(&mut self, fault: &PlannedFaultKind, length: Duration) {
+    pub(super) fn begin_fault(&mut self, fault: &PlannedFaultKind, length: Duration) {
         let until = self.sim.elapsed().saturating_add(length);
         self.faults
             .begin(fault, until, &mut self.sim, &self.world, &self.views);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use ca_server::config::Config;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use mintmark_backup::restore::denials::{DenialKind, LostDenial};
@@ -18,6 +19,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_state::State;
 use tonic::transport::Channel;
 
+use super::archive;
 use super::manual_steps::{describe_manual_denials, manual_steps};
 use super::restore_report::restore_failure;
 use super::server_leaves::ServerLeafReader;
@@ -42,8 +44,9 @@ pub struct LostDenialsArgs {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Evidence {
-    /// Copy of the audit log from which to reapply bans, evictions, deletions and revocations.
-    #[arg(long, value_name = "FILE")]
+    /// Copy of the audit log from which to reapply bans, evictions, deletions and revocations: a JSON Lines
+    /// file, or the file:// or s3:// URL of the audit archive.
+    #[arg(long, value_name = "FILE|URL")]
     audit: Option<PathBuf>,
     /// Continue without a copy of the audit log. Agents whose bans were lost can rejoin. API keys are revoked.
     #[arg(long)]
@@ -123,19 +126,22 @@ impl LostDenialsArgs {
         Ok(())
     }
 
-    /// Reads the audit log copy, if one was given. The first `known_leaf_count` leaves are already known, and
-    /// `last_known_leaves` contains a subset of them.
-    pub fn read_log_copy(
+    /// Reads the audit log copy, if one was given. `last_known_leaves` contains some of the state's leaves.
+    pub async fn read_log_copy(
         &self,
-        known_leaf_count: u64,
+        state: &State,
+        config: &Config,
         last_known_leaves: &BTreeMap<u64, KnownLeaf>,
         context: &Context,
     ) -> Result<Option<LostPeriod>, Failure> {
         let Some(path) = &self.evidence.audit else {
             return Ok(None);
         };
+        if let Some(store) = archive::open(path, config.audit_archive.as_ref(), context)? {
+            return archive::read_after_state(&store, state).await.map(Some);
+        }
         let input = context.open(path)?;
-        let period = log_copy::read_log_copy(input, known_leaf_count, last_known_leaves);
+        let period = log_copy::read_log_copy(input, state.audit_size(), last_known_leaves);
         period.map(Some).map_err(log_copy_failure)
     }
 
@@ -150,8 +156,16 @@ impl LostDenialsArgs {
             return Ok(None);
         };
         let mut leaves = ServerLeafReader::new(channel, log_size);
+        let log = leaves.log_info().await?;
+        if let Some(store) = archive::open(path, None, context)? {
+            return archive::read_after_fork(&store, &log, &mut leaves)
+                .await
+                .map(Some);
+        }
         let known = async |index| leaves.get(index).await.map_err(ComparisonFailure);
-        let period = log_copy::read_log_copy_after_fork(context.open(path)?, known).await;
+        let period =
+            log_copy::read_log_copy_after_fork(context.open(path)?, log.first_available, known)
+                .await;
         period.map(Some).map_err(|failure| failure.0)
     }
 

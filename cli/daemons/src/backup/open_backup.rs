@@ -118,6 +118,7 @@ pub async fn verify(args: BackupFileArgs, context: &Context) -> Result<(), Failu
         "entries": state.entry_count() => label("entries");
         "agents": state.agent_records().len() => label("agents");
         "audit_size": head.audit_size => label("audit log"), text(format!("{} leaves", head.audit_size));
+        "audit_first": state.audit_storage().released => label("first leaf"), omit_empty;
         "trust_domain_key_pin": hex::encode(verified.pin) => label("sealed by");
         _: "the entire file is readable and matches its seal" => label("verified");
     })

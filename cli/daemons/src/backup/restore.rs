@@ -47,7 +47,9 @@ pub fn restore(args: RestoreArgs, context: &Context) -> LocalBoxFuture<'_, Resul
             verified,
             last_leaves,
         } = backup.verify().await?;
-        let period = lost.read_log_copy(verified.state.audit_size(), &last_leaves, context)?;
+        let period = lost
+            .read_log_copy(&verified.state, &config, &last_leaves, context)
+            .await?;
         if backup.pin.is_none() {
             check_origin(&verified, &config, period.as_ref())?;
         }

@@ -6,7 +6,7 @@ use mintmark_backup::restore::log_copy::KnownLeaf;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::failure::Failure;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
-use mintmark_proto::mintmark::audit::v1::{Leaf, TailRequest};
+use mintmark_proto::mintmark::audit::v1::{GetLogInfoRequest, Leaf, LogInfo, TailRequest};
 use prost::Message as _;
 use tonic::transport::Channel;
 
@@ -27,6 +27,11 @@ impl ServerLeafReader {
             log_size,
             ahead: VecDeque::new(),
         }
+    }
+
+    pub async fn log_info(&mut self) -> Result<LogInfo, Failure> {
+        let asked = self.client.get_log_info(GetLogInfoRequest {});
+        send_request("read the audit log", asked).await
     }
 
     /// Returns the leaf at `index`, or `None` past the end of the log.

@@ -8,6 +8,7 @@ use mintmark_client::connect::{send_request, socket_channel};
 use mintmark_client::failure::Failure;
 use mintmark_client::installation::Installation;
 use mintmark_doctor::finding::{BACKUP_INSTRUCTIONS, Finding, Severity};
+use mintmark_events::forecast::DAILY_BYTES_PER_1000_AGENTS;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -42,7 +43,35 @@ struct InitDocument {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     named_agents: Vec<NamedAgent>,
     backup: Vec<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    audit_disk: Option<DiskEstimate>,
     not_yet_safe: Vec<Finding>,
+}
+
+/// How long the data disk lasts. A new log has no history to forecast from, so this assumes a fleet size.
+#[derive(Serialize)]
+struct DiskEstimate {
+    free_bytes: u64,
+    days_with_1000_agents: u64,
+}
+
+impl DiskEstimate {
+    fn from_status(status: &wire::Status) -> Option<Self> {
+        let free_bytes = status.audit_log?.free_bytes;
+        (free_bytes > 0).then_some(Self {
+            free_bytes,
+            days_with_1000_agents: free_bytes / DAILY_BYTES_PER_1000_AGENTS,
+        })
+    }
+
+    fn text(&self) -> String {
+        let (gigabytes, days) = (self.free_bytes as f64 / 1e9, self.days_with_1000_agents);
+        let unit = if days == 1 { "day" } else { "days" };
+        format!(
+            "disk            {gigabytes:.1} GB free: about {days} {unit} of audit log with 1,000 agents \
+             (`mintmark help guides/audit-archive`)\n"
+        )
+    }
 }
 
 /// A node that has already joined with this name.
@@ -98,6 +127,7 @@ impl InitReport<'_> {
         let mut findings = checks::check_server(&paths.config, self.context).await;
         findings.retain(|finding| finding.severity >= Severity::Warning);
         let document = InitDocument {
+            audit_disk: DiskEstimate::from_status(&status),
             address: invitation.local_server_address().to_owned(),
             trust_domain: status.trust_domain,
             configuration: paths.config.display().to_string(),
@@ -166,6 +196,7 @@ impl InitReport<'_> {
              join pin        {}\nconfiguration   {}\n",
             document.trust_domain, document.address, document.fingerprint, document.configuration
         );
+        text.extend(document.audit_disk.as_ref().map(DiskEstimate::text));
         if let Some(pid) = document.pid {
             text.push_str(&format!(
                 "process         {pid}; stop it with `kill {pid}`\n"

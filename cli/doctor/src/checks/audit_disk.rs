@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
-use mintmark_events::forecast::{retention_period, time_until_full};
+use mintmark_events::forecast::{
+    is_release_stalled, local_window, retention_period, time_until_full, window_fits,
+};
+use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Member, Status};
 
+use super::audit_archive::{GUIDE, reports};
 use crate::finding::{Finding, Severity};
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// Minimum number of days of audit log growth that a disk should have room for.
 const HEADROOM_MIN_DAYS: u64 = 60;
-/// The retention periods that are suggested, longest first.
-const SUGGESTED_RETENTION_DAYS: [u64; 3] = [30, 7, 1];
+/// The local windows that are suggested, longest first.
+const SUGGESTED_WINDOW_DAYS: [u64; 3] = [30, 7, 1];
 
 /// Returns the disk usage forecast for a server, if the server reports the required data.
 pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
@@ -31,7 +35,7 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
             leaves_per_day: if is_older { log.leaves_last_day } else { 0 },
             bytes_per_leaf: log.bytes.checked_div(log.leaves)?,
             retained_leaves: log.leaves,
-            erasure_behind: false,
+            ..AuditGrowth::default()
         };
         Some((growth, log.free_bytes))
     })?;
@@ -41,6 +45,18 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
         return own_log.map(|log| Finding::ok("audit-log", size(log.bytes)));
     };
     let daily = growth.leaves_per_day.saturating_mul(growth.bytes_per_leaf);
+    let settings = status.settings.as_ref();
+    let window = settings.and_then(|settings| local_window(settings.keep_local_seconds));
+    let window = window.filter(|window| window_fits(&growth, free, *window));
+    // Only the leader knows some of the reasons.
+    let is_stalled = reports(status).any(|one| is_release_stalled(&one.growth, one.archive));
+    if let Some(window) = window.filter(|_| !is_stalled) {
+        let (window, daily) = (DurationText(window), megabytes(daily));
+        let what = format!(
+            "the disk has room for the audit log's local window of {window}, at {daily} a day"
+        );
+        return Some(Finding::ok("audit-log", what));
+    }
     let what = format!(
         "the audit log grows by {} a day: the disk will be full in {days} days",
         megabytes(daily)
@@ -50,11 +66,16 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
     }
     let finding = Finding::new("audit-log", Severity::Warning, what);
     let finding = finding.with_reason("a server stops when its disk is full");
-    Some(finding.fix(advice(&growth, free, daily)))
+    let has_archive = reports(status).any(|one| !one.archive.url.is_empty());
+    Some(match window {
+        Some(_) => finding
+            .fix("resolve the `audit-archive` finding, so that servers release old events again"),
+        None => finding.fix(advice(&growth, free, daily, has_archive)),
+    })
 }
 
-/// Suggests a retention period only if it would clear the finding.
-fn advice(growth: &AuditGrowth, free: u64, daily: u64) -> String {
+/// Suggests a window only if it would clear the finding.
+fn advice(growth: &AuditGrowth, free: u64, daily: u64, has_archive: bool) -> String {
     let year = megabytes(daily.saturating_mul(365));
     let enlarge =
         format!("enlarge the disk; a year takes {year} (`mintmark help runbooks/full-disk`)");
@@ -64,16 +85,17 @@ fn advice(growth: &AuditGrowth, free: u64, daily: u64) -> String {
              `audit sinks` findings"
         );
     }
-    let is_enough = |days: &u64| {
-        let retention = Some(Duration::from_secs(days * DAY_SECONDS));
-        days_until_full(growth, free, retention).is_some_and(|left| left >= HEADROOM_MIN_DAYS)
+    // Twice the window leaves room for an outage of the archive, and for space that is not reclaimed yet.
+    let fits = |days: &u64| window_fits(growth, free, Duration::from_secs(2 * days * DAY_SECONDS));
+    let Some(days) = SUGGESTED_WINDOW_DAYS.into_iter().find(fits) else {
+        return enlarge;
     };
-    match SUGGESTED_RETENTION_DAYS.into_iter().find(is_enough) {
-        None => enlarge,
-        Some(days) => format!(
-            "{enlarge}; or permanently erase the details of old issuances: `mintmark cluster settings` with \
-             --audit-keep-issuances {days}d"
-        ),
+    let window = format!("{days}d");
+    let limit =
+        format!("run `mintmark cluster settings --audit-keep-local {window}`; or {enlarge}");
+    match has_archive {
+        true => limit,
+        false => format!("configure an archive ({GUIDE}), then {limit}"),
     }
 }
 
@@ -81,13 +103,13 @@ fn days_until_full(growth: &AuditGrowth, free: u64, retention: Option<Duration>)
     time_until_full(growth, free, retention).map(|left| left.as_secs() / DAY_SECONDS)
 }
 
-fn megabytes(bytes: u64) -> String {
+pub(super) fn megabytes(bytes: u64) -> String {
     format!("{} MB", bytes.div_ceil(1_000_000))
 }
 
 #[cfg(test)]
 mod tests {
-    use mintmark_proto::mintmark::cluster::v1::{Health, LogGrowth};
+    use mintmark_proto::mintmark::cluster::v1::{AuditArchiveHealth, Health, LogGrowth};
     use mintmark_proto::mintmark::state::v1::Settings;
 
     use super::*;
@@ -96,6 +118,14 @@ mod tests {
 
     /// The finding for another server, whose log grows by 250 MB a day.
     fn found(disk_free_bytes: u64, retention_days: u64) -> Finding {
+        found_with(disk_free_bytes, retention_days, None)
+    }
+
+    fn found_with(
+        disk_free_bytes: u64,
+        retention_days: u64,
+        leaders_archive: Option<AuditArchiveHealth>,
+    ) -> Finding {
         let health = Health {
             disk_free_bytes,
             disk_size_bytes: 1_000 * GB,
@@ -103,7 +133,7 @@ mod tests {
                 leaves_per_day: 1_000_000,
                 bytes_per_leaf: 250,
                 retained_leaves: 10_000_000,
-                erasure_behind: false,
+                ..AuditGrowth::default()
             }),
             ..Health::default()
         };
@@ -114,10 +144,16 @@ mod tests {
         };
         let settings = Settings {
             keep_issuances_seconds: retention_days * DAY_SECONDS,
+            keep_local_seconds: leaders_archive
+                .as_ref()
+                .map_or(0, |one| one.keep_local_seconds),
             ..Settings::default()
         };
+        let mut leader = Member::default();
+        leader.health.get_or_insert_default().audit_archive = leaders_archive;
         let status = Status {
             settings: Some(settings),
+            members: vec![leader],
             ..Status::default()
         };
         finding(&member, &status).unwrap()
@@ -129,17 +165,48 @@ mod tests {
         assert_eq!(filling.severity, Severity::Warning);
         assert!(filling.what.ends_with("full in 28 days"), "{filling:?}");
         assert!(
-            filling.fix.ends_with("--audit-keep-issuances 7d"),
+            filling.fix.starts_with("configure an archive"),
             "{filling:?}"
         );
         assert_eq!(found(7 * GB, 7).severity, Severity::Ok);
     }
 
     #[test]
-    fn a_larger_disk_is_the_only_advice_where_retention_would_not_help() {
-        let filling = found(2 * GB, 0);
-        assert!(filling.fix.contains("a year takes 91250 MB"), "{filling:?}");
-        assert!(!filling.fix.contains("--audit-keep"), "{filling:?}");
+    fn the_suggested_window_clears_the_disk_forecast_while_events_are_released() {
+        let found = |days: u64, blocked_by: &str| {
+            let archive = AuditArchiveHealth {
+                url: "s3://audit".into(),
+                keep_local_seconds: days * DAY_SECONDS,
+                release_blocked_by: blocked_by.into(),
+                ..AuditArchiveHealth::default()
+            };
+            found_with(7 * GB, 0, Some(archive))
+        };
+        for days in [0, 90] {
+            let fix = found(days, "").fix;
+            assert!(
+                fix.starts_with("run `mintmark cluster settings --audit-keep-local 7d`"),
+                "{fix}"
+            );
+        }
+        assert_eq!(found(7, "").severity, Severity::Ok);
+        let blocked = found(7, "a sink is behind");
+        assert!(blocked.what.ends_with("full in 28 days"), "{blocked:?}");
+        assert!(blocked.fix.contains("`audit-archive`"), "{blocked:?}");
+    }
+
+    #[test]
+    fn a_larger_disk_is_the_only_advice_where_no_window_fits() {
+        let growth = AuditGrowth {
+            leaves_per_day: 1_000_000,
+            bytes_per_leaf: 250,
+            ..AuditGrowth::default()
+        };
+        let fix = advice(&growth, GB / 10, GB / 4, true);
+        assert!(
+            fix.starts_with("enlarge the disk; a year takes 91250 MB"),
+            "{fix}"
+        );
         assert_eq!(found(2 * GB, 1).severity, Severity::Warning);
         assert_eq!(found(92 * GB, 0).severity, Severity::Ok);
     }

@@ -124,8 +124,8 @@ pub fn check_disk_space(free_bytes: u64, total_bytes: u64) -> Option<Finding> {
     }
     if is_disk_full(free_bytes, total_bytes) {
         return Some(full_disk_finding(
-            "free some space on it without deleting anything in the server's data directory; then start the \
-             server",
+            "free some space on it without deleting anything in the server's data directory, or shrink the \
+             audit log (`mintmark help runbooks/full-disk`)",
         ));
     }
     let percent = free_bytes

@@ -24,6 +24,7 @@ use mintmark_proto::spire::types::FederationRelationship;
 
 use super::entries;
 use super::plan::{Action, Change, Kind, Status, Target, Verb};
+use crate::command::cluster::settings::warn_if_ignored;
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::requests;
 use crate::command::entry::warnings::print_warnings;
@@ -181,7 +182,8 @@ async fn send(
         Action::Settings(request) => {
             let mut client = ClusterClient::new(channel);
             let call = async |request| client.change_settings(request).await;
-            send_with_approval(context, operation, (**request).clone(), call).await?;
+            let answer = send_with_approval(context, operation, (**request).clone(), call).await?;
+            warn_if_ignored(request, &answer.after.unwrap_or_default());
         }
         Action::PutIssuer(request) => {
             let mut client = ExchangeClient::new(channel);

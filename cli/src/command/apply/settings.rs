@@ -143,6 +143,8 @@ fn updated(old: &Settings, request: &ChangeSettingsRequest) -> Settings {
         keep_changes_seconds: request
             .keep_changes_seconds
             .unwrap_or(old.keep_changes_seconds),
+        keep_local_seconds: request.keep_local_seconds.unwrap_or(old.keep_local_seconds),
+        drop_unarchived: request.drop_unarchived.unwrap_or(old.drop_unarchived),
         provider: (!oidc.issuer.is_empty()).then_some(oidc),
         jwt_key,
         jwt_key_life_seconds: request.jwt_key_life_seconds.unwrap_or(kept_life),

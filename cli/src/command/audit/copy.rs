@@ -7,6 +7,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_client::failure::Failure;
 use mintmark_verifier::copy::copy_log;
+use mintmark_verifier::dropped::describe_drop;
 
 use super::log_args::LogArgs;
 
@@ -31,12 +32,15 @@ pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
     } else {
         "hashes only"
     };
+    let dropped = (copy.first_available > 0).then(|| describe_drop(copy.first_available));
     context.output.print_record(&record! {
         "origin": copy.origin => label("log");
         "leaves": copy.leaves;
         "new_leaves": copy.new_leaves;
         "with_leaves": copy.with_leaves;
         _: format!("{} leaves, {} of them new, {contents}", copy.leaves, copy.new_leaves) => label("copied");
+        "first_available": copy.first_available;
+        _: dropped.unwrap_or_default() => optional_label("missing");
         "vkey": verifier.to_string() => label("key");
     })
 }

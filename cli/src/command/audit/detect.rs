@@ -17,7 +17,9 @@ use mintmark_events::detection::builtin::read_rules;
 use mintmark_events::detection::event::LeafEvent;
 use mintmark_events::detection::rule::{DetectionRule, parse_rules};
 use mintmark_events::detection::{Finding, SuspiciousActivityDetector};
+use mintmark_verifier::dropped::warn_of_dropped_events;
 use mintmark_verifier::search::read_leaves_between;
+use mintmark_verifier::server::audit_client;
 use serde_json::Value;
 
 #[derive(Debug, Args)]
@@ -51,6 +53,7 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
                 Ok(())
             })
             .await?;
+            warn_of_dropped_events(&audit_client(&channel), since).await?;
         }
     }
     let records = found.iter().map(describe);

@@ -13,8 +13,9 @@ use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::config::load;
 use mintmark_runtime::disk::MODE_SECRET;
+use mintmark_verifier::dropped::describe_drop;
 use mintmark_verifier::evidence::{self, EvidenceManifest};
-use mintmark_verifier::export::{FilesByName, collect_period};
+use mintmark_verifier::export::{CollectedPeriod, FilesByName, collect_period};
 use mintmark_verifier::redacted_config::redact_config;
 
 use super::log_args::LogArgs;
@@ -72,7 +73,14 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
         return Err(Failure::new("MM-3532", Exit::Usage, what));
     }
     let (source, verifier) = args.log_args.open_log(context).await?;
-    let (range, mut files) = collect_period(&source, &verifier, since..until).await?;
+    let CollectedPeriod {
+        range,
+        mut files,
+        follows_drop,
+    } = collect_period(&source, &verifier, since..until).await?;
+    if follows_drop {
+        warn_of_partial_period(range.start);
+    }
     if range.start == 0 {
         print_note(
             "warning: the period starts before the first audit event, so the file has no evidence for that earlier time",
@@ -86,7 +94,8 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
         .incident
         .map(|text| (evidence::INCIDENT_FILE.to_owned(), text));
     files.extend(incident);
-    let manifest = EvidenceManifest::new(&verifier, &range, since..until, now);
+    let mut manifest = EvidenceManifest::new(&verifier, &range, since..until, now);
+    manifest.follows_drop = follows_drop;
     let content = evidence::write_evidence(&manifest, files)?;
     context.write_with_owner(None, &args.file, &content, MODE_SECRET)?;
     context.output.print_record(&record! {
@@ -100,6 +109,13 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
         print_note("Send the checksum and the key through a different channel than the file.");
     }
     Ok(())
+}
+
+pub(super) fn warn_of_partial_period(first_available: u64) {
+    print_note(&format!(
+        "warning: {}, so the file has no evidence for that part of the period",
+        describe_drop(first_available)
+    ));
 }
 
 /// Adds the trust bundle and the configuration, as context for the audit events.

@@ -18,7 +18,7 @@ use mintmark_verifier::server::{Client, audit_client};
 /// Flags of commands that read an audit log, by default the cluster's.
 #[derive(Debug, Default, Args)]
 pub struct LogArgs {
-    /// Directory or URL of a copy of the log (default: the server's log).
+    /// Directory or URL of a copy or an archive of the log (default: the server's log).
     #[arg(long, value_name = "DIR|URL")]
     source: Option<String>,
     #[command(flatten)]
@@ -44,14 +44,25 @@ impl LogKeyArgs {
         self.vkey.as_deref().map(parse_verifier_key).transpose()
     }
 
-    /// Opens a copy of the log in a directory or at a URL.
-    pub fn open_copy(&self, url_or_path: &str, context: &Context) -> Result<LogSource, Failure> {
+    /// Opens a copy or an archive of the log in a directory or at a URL.
+    pub async fn open_copy(
+        &self,
+        url_or_path: &str,
+        verifier: &NoteVerifier,
+        context: &Context,
+    ) -> Result<LogSource, Failure> {
         let ca_file = self
             .ca
             .as_deref()
             .filter(|_| url_or_path.starts_with("https://"));
         let roots = ca_file.map(|file| read_certificates(file, context));
-        LogSource::open(url_or_path, roots.transpose()?, &context.host)
+        LogSource::open(
+            url_or_path,
+            verifier.name(),
+            roots.transpose()?,
+            &context.host,
+        )
+        .await
     }
 
     /// Parses `--vkey`, which is required when there is no other trusted source for the key.
@@ -74,8 +85,11 @@ impl LogArgs {
     pub async fn open_log(&self, context: &Context) -> Result<(LogSource, NoteVerifier), Failure> {
         let given = self.key.verifier()?;
         if let Some(place) = &self.source {
-            let source = self.key.open_copy(place, context)?;
-            return Ok((source, self.key.required_verifier()?));
+            let verifier = self.key.required_verifier()?;
+            return Ok((
+                self.key.open_copy(place, &verifier, context).await?,
+                verifier,
+            ));
         }
         let mut client = connect(context).await?;
         let verifier = match given {

@@ -19,6 +19,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
+use mintmark_verifier::dropped::warn_of_dropped_events;
 use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial, search_leaves_with_notice};
 use mintmark_verifier::server::Client;
 use tokio::sync::mpsc::unbounded_channel;
@@ -114,6 +115,7 @@ impl ListArgs {
             since_ms: time(self.since),
             until_ms: time(self.until),
             held_at_ms: 0,
+            local_only: false,
             // Request one extra event to detect whether the list is truncated.
             limit: self
                 .limit
@@ -151,7 +153,12 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
         query.entry_id = resolve_entry_id(&mut entries, query.entry_id).await?;
     }
     let limit = args.limit.or(args.latest).unwrap_or(u64::MAX);
-    let found = print_matches(client, query, limit, args, context).await?;
+    let since = Timestamp::from_unix_millis(query.since_ms);
+    let found = print_matches(client.clone(), query, limit, args, context).await?;
+    // A full list of the latest events does not depend on earlier ones.
+    if args.latest.is_none() || found < limit {
+        warn_of_dropped_events(&client, since).await?;
+    }
     if found > limit {
         print_note(&format!(
             "more events match than the limit of {limit}: raise the limit to see them"

@@ -11,6 +11,7 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_reports::{is_report, leaf_subject};
+use mintmark_verifier::dropped::describe_drop;
 use mintmark_verifier::evidence::{Evidence, INCIDENT_REPORT_KIND};
 use mintmark_verifier::log_source::LogSource;
 use mintmark_verifier::offline::{
@@ -20,6 +21,7 @@ use mintmark_verifier::server_log::{VerifiedServerLog, verify_server_log};
 use mintmark_verifier::signed_log::tampered_log_error;
 use mintmark_verifier::witness_quorum::{Cosigner, WitnessQuorum, format_cosigners};
 
+use super::export::warn_of_partial_period;
 use super::leaf::print_leaf;
 use super::log_args::{LogKeyArgs, connect};
 use super::prove::read_svid;
@@ -27,7 +29,7 @@ use crate::command::report::verify_report;
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// Proof, exported evidence, or directory or URL of a log copy to verify (default: the server's log).
+    /// Proof, exported evidence, or directory or URL of a log copy or archive to verify (default: the server's log).
     #[arg(value_name = "FILE|DIR|URL")]
     source: Option<String>,
     /// Require the proof to be for this SVID.
@@ -36,7 +38,7 @@ pub struct VerifyArgs {
     /// Verify that the log extends the checkpoint in this file, then save the new checkpoint to it.
     #[arg(long, value_name = "FILE", requires = "source")]
     seen: Option<PathBuf>,
-    /// Index of the first event to verify (default: 0).
+    /// Index of the first event to verify (default: the first that was not dropped).
     #[arg(long, value_name = "INDEX", requires = "source")]
     from: Option<u64>,
     /// Maximum number of events to verify.
@@ -105,9 +107,12 @@ async fn verify_offline(
         let incident = evidence.incident_document();
         expected.incident = incident.map(|text| leaf_subject(INCIDENT_REPORT_KIND, text));
         expected.range = evidence.range();
+        if evidence.follows_drop() {
+            warn_of_partial_period(expected.range.start);
+        }
         LogSource::InMemoryFiles(evidence.into_files())
     } else {
-        args.key.open_copy(url_or_path, context)?
+        args.key.open_copy(url_or_path, &verifier, context).await?
     };
     if let Some(file) = &args.svid {
         let what = format!("{} can only be compared with a proof", file.display());
@@ -145,22 +150,34 @@ fn describe_cosigners(cosigners: Option<&[Cosigner]>) -> Record {
     })
 }
 
+/// Describes the events that verification could not read, as a suffix of its summary.
+fn describe_unread(first_available: u64, newer: u64) -> String {
+    let dropped = (first_available > 0).then(|| format!("; {}", describe_drop(first_available)));
+    let newer =
+        (newer > 0).then(|| format!("; a newer release wrote {newer} of the verified events"));
+    newer.into_iter().chain(dropped).collect()
+}
+
 fn print_server_log(
     log: &VerifiedServerLog,
     consistency: Consistency,
     context: &Context,
 ) -> Result<(), Failure> {
-    let mut verified = format!("{} leaves, all in order", log.leaves);
+    let checked = log.leaves.saturating_sub(log.first_available);
+    let mut verified = format!("{checked} leaves, all in order");
     if log.only_hashes > 0 {
         let (erased, lost) = (log.only_hashes - log.lost, log.lost);
         verified = format!("{verified}; only hashes remain for {erased} erased and {lost} lost");
     }
+    verified.push_str(&describe_unread(log.first_available, log.newer));
     let record = record! {
         "valid": true;
         "origin": log.origin => label("log");
         "vkey": log.vkey;
         "vkey_given": log.vkey_given;
         "leaves": log.leaves => label("verified"), text(verified);
+        "first_available": log.first_available;
+        "checked": checked;
         "only_hashes": log.only_hashes;
         "lost": log.lost;
         "newer": log.newer;
@@ -229,6 +246,10 @@ fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), 
             log.only_hashes
         );
     }
+    checked.push_str(&describe_unread(log.first_available, log.newer));
+    if log.first_available > 0 && !log.drop_verified {
+        checked.push_str(", according to this source, which has no events to prove it");
+    }
     if printed {
         print_note(&format!("verified: {checked}"));
         return Ok(());
@@ -243,6 +264,8 @@ fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), 
         _: format!("signed at {} leaves", log.checkpoint.size) => label("checkpoint");
         "from": log.from;
         "checked": log.checked;
+        "first_available": log.first_available;
+        "drop_verified": log.drop_verified;
         "with_leaves": log.with_leaves;
         "only_hashes": log.only_hashes;
         "newer": log.newer;

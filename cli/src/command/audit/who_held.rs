@@ -13,7 +13,10 @@ use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_verifier::holders::{HeldSvid, find_held_svids, is_named, may_be_incomplete};
+use mintmark_verifier::dropped::warn_of_dropped_events;
+use mintmark_verifier::holders::{
+    HeldSvid, LONGEST_EXPECTED_TTL, find_held_svids, may_be_incomplete, may_be_named,
+};
 use mintmark_verifier::server::Client;
 
 use super::search::note_full_scan;
@@ -59,13 +62,14 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
              `mintmark audit list --action token.exchange` to see whose token it was.",
         );
     }
-    if held.is_empty() && !is_named(client.clone(), &wanted, consistency).await? {
+    if held.is_empty() && !may_be_named(client.clone(), &wanted, consistency).await? {
         print_note(&format!(
             "{wanted} does not appear in the audit log. Run `mintmark entry list` to see the registered IDs."
         ));
         let channel = context.args.connect_server(&context.host).await?;
         warn_about_foreign_ids(channel, &[Some(&wanted)]).await;
     }
+    warn_of_dropped_events(&client, at.saturating_sub(LONGEST_EXPECTED_TTL)).await?;
     if may_be_incomplete(client, at, consistency).await? {
         print_note(
             "Some events from the preceding 30 days have been erased or lost, so SVIDs issued in that period may \

@@ -67,6 +67,12 @@ pub struct SettingsArgs {
     /// Retention of audit events for node attestations and for changes made by operators and servers.
     #[arg(long, value_name = "DURATION|forever")]
     audit_keep_changes: Option<RetentionArg>,
+    /// How long servers keep audit events on their own disks, such as 30d. Older events are read from the archive.
+    #[arg(long, value_name = "DURATION|forever")]
+    audit_keep_local: Option<RetentionArg>,
+    /// Permanently delete audit events older than --audit-keep-local, even if they are not archived.
+    #[arg(long, value_name = "true|false")]
+    audit_drop_unarchived: Option<bool>,
     #[command(flatten)]
     provider: ProviderArgs,
 }
@@ -148,6 +154,8 @@ impl SettingsArgs {
             keep_issuances_seconds: self.audit_keep_issuances.map(|kept| kept.0),
             keep_denials_seconds: self.audit_keep_denials.map(|kept| kept.0),
             keep_changes_seconds: self.audit_keep_changes.map(|kept| kept.0),
+            keep_local_seconds: self.audit_keep_local.map(|kept| kept.0),
+            drop_unarchived: self.audit_drop_unarchived,
             oidc_issuer: self.provider.oidc_issuer,
             oidc_client_id: self.provider.oidc_client_id,
             oidc_groups_claim: self.provider.oidc_groups_claim,
@@ -186,6 +194,8 @@ pub fn describe(settings: &Settings) -> Record {
         "audit_keep_issuances": settings.keep_issuances_seconds;
         "audit_keep_denials": settings.keep_denials_seconds;
         "audit_keep_changes": settings.keep_changes_seconds;
+        "audit_keep_local": settings.keep_local_seconds;
+        "audit_drop_unarchived": settings.drop_unarchived;
         "revision": settings.revision;
         "oidc": oidc => optional;
     }
@@ -221,7 +231,7 @@ pub async fn run(
         "update the settings"
     };
     let call = async |asked| client.change_settings(asked).await;
-    let answer = send_with_approval_status(context, operation, asked, call).await;
+    let answer = send_with_approval_status(context, operation, asked.clone(), call).await;
     let (answer, was_approved) = answer.map_err(|failure| match failure.exit() {
         Exit::Usage => failure.with_next_step(
             "rerun the command with compatible values; it can change several settings at once",
@@ -233,7 +243,8 @@ pub async fn run(
         answer.after.unwrap_or_default(),
     );
     let changed = diff_settings(&before, &after);
-    if changed.is_empty() && !only_shows && !was_approved {
+    let was_ignored = warn_if_ignored(&asked, &after);
+    if changed.is_empty() && !was_ignored && !only_shows && !was_approved {
         print_note("nothing changed: the settings already have these values");
     }
     for warning in new_issuer_warnings(&before.jwt_issuer, &after.jwt_issuer) {
@@ -248,6 +259,19 @@ pub async fn run(
     });
     let record = describe(&after).and(record! { "changed": Vec::from_iter(changes) });
     context.output.print_record(&record.and_lines(lines))
+}
+
+/// Warns and returns true if the server ignored the audit window, as release 0.4 does.
+pub fn warn_if_ignored(asked: &wire::ChangeSettingsRequest, after: &Settings) -> bool {
+    let was_ignored = (asked.keep_local_seconds() != 0 && after.keep_local_seconds == 0)
+        || (asked.drop_unarchived() && !after.drop_unarchived);
+    if was_ignored {
+        print_note(
+            "warning: this server runs an older release, and ignored --audit-keep-local and \
+             --audit-drop-unarchived; upgrade the servers first",
+        );
+    }
+    was_ignored
 }
 
 /// Returns warnings if the issuer has changed, because external services require an exact match.

@@ -62,7 +62,16 @@ impl Log {
         }
     }
 
-    fn next(&self) -> Leaf {
+    pub fn record_drop(&mut self, boundary: u64) {
+        let leaf = Leaf {
+            action: "audit.drop".into(),
+            subject: boundary.to_string(),
+            ..self.next()
+        };
+        self.append(leaf.encode_to_vec());
+    }
+
+    pub fn next(&self) -> Leaf {
         let index = self.leaves.len() as u64;
         Leaf {
             version: 1,

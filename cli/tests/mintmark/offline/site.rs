@@ -45,6 +45,7 @@ fn answer(mut stream: TcpStream, folder: &Path) {
     let found: PathBuf = folder.join(path);
     let (status, content) = match std::fs::read(found) {
         _ if path.starts_with("fails") => ("500 Internal Server Error", b"on purpose".to_vec()),
+        Ok(content) if content == b"gone" => ("410 Gone", content),
         Ok(content) => ("200 OK", content),
         Err(_) => ("404 Not Found", b"no such file".to_vec()),
     };

@@ -17,10 +17,11 @@ use super::{Credentials, Imds, Region, credentials, xml};
 use crate::{CloudClient, CloudError, CredentialCache, Endpoint, Environment, excerpt};
 
 /// Error codes that indicate an authentication failure, without the `Exception` suffix.
-const CREDENTIAL_CODES: [&str; 9] = [
+const CREDENTIAL_CODES: [&str; 10] = [
     "AuthFailure",
     "ExpiredToken",
     "IncompleteSignature",
+    "InvalidAccessKeyId",
     "InvalidClientTokenId",
     "InvalidSignature",
     "MissingAuthenticationToken",
@@ -40,6 +41,7 @@ pub enum Service {
     Ec2,
     Iam,
     Kms,
+    S3,
     Sts,
 }
 
@@ -49,6 +51,7 @@ impl Service {
             Self::Ec2 => "EC2",
             Self::Iam => "IAM",
             Self::Kms => "KMS",
+            Self::S3 => "S3",
             Self::Sts => "STS",
         }
     }
@@ -83,7 +86,7 @@ impl Service {
 pub struct AwsClient {
     pub(super) http: CloudClient,
     pub(super) environment: Environment,
-    own: Arc<CredentialCache<Credentials>>,
+    pub(super) own: Arc<CredentialCache<Credentials>>,
     role: Option<Arc<AssumedRole>>,
 }
 
@@ -250,6 +253,7 @@ pub(super) fn form(service: Service, action: &str, parameters: &[(&str, &str)]) 
         Service::Ec2 => "2016-11-15",
         Service::Iam => "2010-05-08",
         Service::Kms => "2014-11-01",
+        Service::S3 => "2006-03-01",
         Service::Sts => "2011-06-15",
     };
     form_urlencoded::Serializer::new(String::new())

@@ -1,10 +1,13 @@
-//! AWS Signature Version 4. Only POST requests to the root path of an endpoint are supported, since Mintmark makes no
-//! other calls.
+//! AWS Signature Version 4.
 
 use std::time::{Duration, SystemTime};
 
-use aws_sigv4::http_request::{SignableBody, SignableRequest, SigningSettings, sign};
+use aws_sigv4::http_request::{
+    PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest, SigningSettings,
+    UriPathNormalizationMode, sign,
+};
 use aws_sigv4::sign::v4;
+use http::Method;
 use mintmark_identity::clock::Timestamp;
 
 use super::{Credentials, Region};
@@ -15,6 +18,7 @@ pub(super) const FORM: (&str, &str) = (
     "application/x-www-form-urlencoded; charset=utf-8",
 );
 
+/// A request to the root path of an endpoint, which is the form of all calls except those to S3.
 pub(super) struct Post<'a> {
     pub endpoint: &'a Endpoint,
     pub service: &'a str,
@@ -24,6 +28,36 @@ pub(super) struct Post<'a> {
 }
 
 impl Post<'_> {
+    pub(super) fn sign(
+        &self,
+        credentials: &Credentials,
+        now: Timestamp,
+    ) -> Result<http::request::Builder, CloudError> {
+        let request = UnsignedRequest {
+            method: &Method::POST,
+            endpoint: self.endpoint,
+            target: "",
+            service: self.service,
+            region: self.region.as_str(),
+            headers: self.headers,
+            body: self.body,
+        };
+        request.sign(credentials, now)
+    }
+}
+
+pub(super) struct UnsignedRequest<'a> {
+    pub method: &'a Method,
+    pub endpoint: &'a Endpoint,
+    /// The encoded path and query under the endpoint, without a leading slash.
+    pub target: &'a str,
+    pub service: &'a str,
+    pub region: &'a str,
+    pub headers: &'a [(&'a str, &'a str)],
+    pub body: &'a [u8],
+}
+
+impl UnsignedRequest<'_> {
     /// Returns the request with its own headers and the signature headers set.
     pub(super) fn sign(
         &self,
@@ -36,12 +70,19 @@ impl Post<'_> {
         let identity = credentials.clone().into();
         let time =
             SystemTime::UNIX_EPOCH + Duration::from_secs(now.unix_secs().max(0).unsigned_abs());
+        let mut settings = SigningSettings::default();
+        if self.service == "s3" {
+            // S3 signs the path exactly as it is sent, and requires the body's hash in a header.
+            settings.percent_encoding_mode = PercentEncodingMode::Single;
+            settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;
+            settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
+        }
         let parameters = v4::SigningParams::builder()
             .identity(&identity)
-            .region(self.region.as_str())
+            .region(self.region)
             .name(self.service)
             .time(time)
-            .settings(SigningSettings::default())
+            .settings(settings)
             .build();
         let parameters = parameters.map_err(|error| failed(&error))?.into();
         // This must match the header that the client adds, which omits a default port.
@@ -51,15 +92,21 @@ impl Post<'_> {
             .iter()
             .copied()
             .chain([("host", host.as_str())]);
-        let url = format!("{}/", self.endpoint);
-        let request = SignableRequest::new("POST", url, headers, SignableBody::Bytes(self.body));
+        let url = format!("{}/{}", self.endpoint, self.target);
+        let request = SignableRequest::new(
+            self.method.as_str(),
+            url,
+            headers,
+            SignableBody::Bytes(self.body),
+        );
         let signed = sign(request.map_err(|error| failed(&error))?, &parameters);
         let (instructions, _) = signed.map_err(|error| failed(&error))?.into_parts();
         let headers = self.headers.iter().copied().chain(instructions.headers());
-        Ok(
-            headers.fold(http::Request::post("/"), |request, (name, value)| {
-                request.header(name, value)
-            }),
-        )
+        let request = http::Request::builder()
+            .method(self.method)
+            .uri(format!("/{}", self.target));
+        Ok(headers.fold(request, |request, (name, value)| {
+            request.header(name, value)
+        }))
     }
 }

@@ -31,7 +31,7 @@ use crate::changes::objects::{
     cluster_fields, entry_fields, foreign_authority_fields, selector_text,
 };
 use crate::changes::{Fields, selector_list};
-use crate::settings::{to_key_values, witness_mode_name};
+use crate::settings::{recorded_key_values, witness_mode_name};
 
 /// Lists one value per line, so that a single value cannot be mistaken for several.
 fn field_lines<'a>(fields: impl Iterator<Item = (&'static str, &'a [String])>) -> Vec<String> {
@@ -128,7 +128,7 @@ pub(super) fn remove_server(body: RemoveServer) -> String {
 }
 
 pub(super) fn settings(settings: &Settings) -> Vec<String> {
-    let values = to_key_values(settings).into_iter();
+    let values = recorded_key_values(settings).into_iter();
     let values = values.filter(|(_, value)| !value.is_empty());
     let first = "change the settings of the cluster. All that are set then:".to_owned();
     [first]

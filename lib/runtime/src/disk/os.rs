@@ -61,6 +61,22 @@ impl Disk for OsDisk {
         replace(path, content, mode, None)
     }
 
+    fn create_atomic(&self, path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+        let temporary = temporary_beside(path)?;
+        let created = write_new(&temporary, content, mode, None).and_then(|()| {
+            // Unlike an exclusive rename, a link works on NFS. SMB and FUSE mounts may support neither.
+            match std::fs::hard_link(&temporary, path) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),
+                Err(_) if path.try_exists()? => Err(io::ErrorKind::AlreadyExists.into()),
+                Err(_) => rename(&temporary, path),
+                Ok(()) => Ok(()),
+            }
+        });
+        let _ = remove(&temporary);
+        // An existing file is synced too, because its writer may have died before this step.
+        sync_parent(path).and(created)
+    }
+
     fn write_atomic_with_owner(
         &self,
         owner: FileOwner,
@@ -95,6 +111,10 @@ impl Disk for OsDisk {
 
     fn length(&self, path: &Path) -> io::Result<u64> {
         Ok(open(path)?.metadata()?.len())
+    }
+
+    fn allocated_bytes(&self, path: &Path) -> io::Result<u64> {
+        Ok(std::fs::metadata(path)?.blocks().saturating_mul(512))
     }
 
     fn read_from(&self, path: &Path, offset: u64, length_max: u64) -> io::Result<Vec<u8>> {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use mintmark_tlog::checked_tiles::{CheckedTiles, TileMismatch, edge_tiles};
+use mintmark_tlog::prefix::TreePrefix;
 use mintmark_tlog::tile::{TileId, TileLevel, tiles_added};
 use mintmark_tlog::{Checkpoint, Hash, HashReader, leaf_hash};
 use proptest::prelude::*;
@@ -122,4 +123,24 @@ proptest! {
             Ok(_) => prop_assert!(false, "{} of {} was altered unnoticed", id, size),
         }
     }
+}
+
+#[test]
+fn a_prefix_continues_the_tree_and_authenticates_its_full_tiles() {
+    for size in [256, 700, 65_536 + 768] {
+        let log = publish(size);
+        let size = log.checkpoint.size;
+        let mut edge: Vec<_> = edge_tiles(size).map(|id| log.tiles[&id].concat()).collect();
+        let prefix = TreePrefix::from_tiles(size, &edge).unwrap();
+        assert_eq!((prefix.size(), prefix.root()), (size, log.checkpoint.root));
+        assert_eq!(prefix.checked_tiles(), log.open().unwrap());
+        let tiles = (0..=u8::MAX).flat_map(|level| prefix.tile(level).concat());
+        assert_eq!(tiles.collect::<Vec<_>>(), edge.concat());
+
+        assert!(TreePrefix::from_tiles(size + 256, &edge).is_err());
+        edge.push(vec![0; 32]);
+        assert!(TreePrefix::from_tiles(size, &edge).is_err());
+    }
+    let empty = TreePrefix::from_tiles(0, &[b""; 0]).unwrap();
+    assert_eq!(empty, TreePrefix::default());
 }

@@ -50,6 +50,14 @@ fn errors_tell_what_passes_from_what_does_not() {
         code(TailError::Leaves(LeavesError::NotFetchedYet(3)).into()),
         "MM-1403"
     );
+    let dropped = LeavesError::Dropped {
+        first_available: 256,
+    };
+    assert_eq!(code(tile_error("", dropped.into())), "MM-1404");
+    assert_eq!(
+        code(tile_error("", LeavesError::NoArchive.into())),
+        "MM-1405"
+    );
     assert_eq!(code(TailError::ShuttingDown.into()), "MM-1310");
     assert_eq!(code(HashesError::NotRecorded { size: 4 }.into()), "MM-1403");
     assert_eq!(code(HashesError::Diverged { size: 4 }.into()), "MM-1399");

@@ -230,6 +230,9 @@ async fn propose_denial(
 }
 
 #[cfg(test)]
+mod window_tests;
+
+#[cfg(test)]
 mod tests {
     use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat};
     use mintmark_state::FORMAT_NEWEST;

@@ -57,6 +57,7 @@ pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialRepl
             *seconds = ttl.as_secs().min(*seconds);
         }
     }
+    keep_audit_events(&mut new, change, state);
     let attempts = if new == *old {
         Vec::new()
     } else if new.provider == old.provider {
@@ -68,6 +69,18 @@ pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialRepl
         attempts.map(|body| (Remedy::Withdrawn, body)).collect()
     };
     DenialReplayStep::NeedsOperator(attempts)
+}
+
+/// Reapplies a longer window and the end of dropping, so that a restored cluster does not delete events that an
+/// operator had decided to keep. The change omits both settings if they have their defaults.
+fn keep_audit_events(settings: &mut Settings, change: &Change, state: &State) {
+    settings.drop_unarchived &= value_after(change, "audit.drop_unarchived") == Some(true);
+    let can_release = settings.drop_unarchived || !state.audit_storage().parts.is_empty();
+    let old = settings.keep_local_seconds;
+    settings.keep_local_seconds = match value_after(change, "audit.keep_local") {
+        Some(DurationText(window)) if can_release && old != 0 => window.as_secs().max(old),
+        _ => 0,
+    };
 }
 
 /// Applies the stricter of the two rules. Logs older than format 7 do not record the complete new rule, so the

@@ -99,7 +99,7 @@ async fn a_log_is_the_same_where_one_side_has_erased_a_leaf() {
         let subject = ["", "b", "c", "other"].get(index as usize);
         Ok::<_, LogCopyError>(subject.map(|subject| known(index, "agent.ban", subject)))
     };
-    let told = read_log_copy_after_fork(copy.join("\n").as_bytes(), own)
+    let told = read_log_copy_after_fork(copy.join("\n").as_bytes(), 0, own)
         .await
         .unwrap();
     let denials = told.denials(|_, _| true).unwrap();
@@ -206,7 +206,7 @@ fn an_event_that_was_exported_only_in_part_is_refused() {
         newer_encoding: vec![1],
         ..Leaf::default()
     };
-    let document = mintmark_events::document::LeafDocument::from(leaf);
+    let document = LeafDocument::from(leaf);
     let refused = told(&[serde_json::to_string(&document).unwrap()], 0).unwrap_err();
     assert!(refused.to_string().contains("only part"), "{refused}");
 }

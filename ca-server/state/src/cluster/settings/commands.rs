@@ -4,17 +4,20 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, InitializeCluster};
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
+use mintmark_records::settings::recorded_key_values;
 
 use super::keeps_for_a_time;
+use crate::State;
 use crate::audit::changes::{Fields, diff};
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_RELEASE_0_3};
+use crate::core::format::{
+    FORMAT_AUDIT_ARCHIVE, FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_RELEASE_0_3,
+};
 use crate::core::refusals::Decision;
-use crate::{State, to_key_values};
 
 impl ReplicatedCommand for InitializeCluster {
     const APPLY: Apply<Self> = State::initialize_cluster;
@@ -63,7 +66,7 @@ impl ReviewedCommand for ChangeSettings {
 
     fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
         let fields = |settings: &Settings| {
-            let values = to_key_values(settings).into_iter();
+            let values = recorded_key_values(settings).into_iter();
             values.fold(Fields::default(), |all, (key, value)| all.text(key, &value))
         };
         let before = state.settings();
@@ -76,7 +79,9 @@ impl ReviewedCommand for ChangeSettings {
 
 /// Returns the earliest format that supports all of these settings.
 fn settings_format(settings: &Settings) -> u32 {
-    if settings.jwt_key() != JwtKey::ShortLived || settings.jwt_key_life_seconds != 0 {
+    if settings.keep_local_seconds != 0 || settings.drop_unarchived {
+        FORMAT_AUDIT_ARCHIVE
+    } else if settings.jwt_key() != JwtKey::ShortLived || settings.jwt_key_life_seconds != 0 {
         FORMAT_RELEASE_0_3
     } else if settings.provider.is_some() {
         FORMAT_GRANTS

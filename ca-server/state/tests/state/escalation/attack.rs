@@ -226,6 +226,8 @@ impl Attack {
             | Body::ExchangeToken(_)
             | Body::ReleaseSecret(_)
             | Body::RecordBundleFetch(_)
+            | Body::RecordAuditArchive(_)
+            | Body::ReleaseAuditEvents(_)
             | Body::RecordBundlePoll(_) => return None,
         })
     }

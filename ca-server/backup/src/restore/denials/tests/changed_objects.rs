@@ -446,3 +446,25 @@ fn a_second_restore_of_a_backup_finds_the_denials_of_the_first_in_its_log() {
     assert_eq!(rebirth.denied_authorities, ["imported"]);
     assert!(second.state.was_evicted(&agent));
 }
+
+#[test]
+fn a_restore_drops_no_audit_events_that_an_operator_had_decided_to_keep() {
+    let set = |cluster: &mut TestCluster, values| {
+        change_settings(cluster, |all| {
+            (all.keep_local_seconds, all.drop_unarchived) = values
+        });
+    };
+    let mut old = TestCluster::with_governance();
+    set(&mut old, (600, true));
+    for (lost, expected) in [
+        ((60, true), (600, true)),
+        ((86_400, true), (86_400, true)),
+        ((0, false), (0, false)),
+    ] {
+        let mut now = old.clone();
+        set(&mut now, lost);
+        let (restored, _) = restore(&old, &now);
+        let all = restored.state.settings().unwrap();
+        assert_eq!((all.keep_local_seconds, all.drop_unarchived), expected);
+    }
+}

@@ -1,0 +1,108 @@
+//! Copies the audit log to its archive, and releases the events that are older than the servers' window.
+//!
+//! Only the leader writes. The content of an object depends only on the log, so a deposed leader's late write is
+//! harmless, and its successor verifies what it finds. Neither start-up nor issuance waits for the archive.
+
+mod health;
+mod job;
+mod metrics;
+mod ownership;
+mod progress;
+mod release;
+mod round;
+mod scrub;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mintmark_archive::{ArchiveConfig, ArchiveError, ObjectError, ObjectStore};
+use mintmark_consensus::Consensus;
+use mintmark_identity::clock::Timestamp;
+use mintmark_runtime::Host;
+use mintmark_runtime::task::Tasks;
+use mintmark_state::DAMAGED_OBJECTS_MAX;
+use parking_lot::Mutex;
+
+use self::job::ArchiveJob;
+pub use self::metrics::ArchiveMetrics;
+use self::metrics::CountingStore;
+use crate::AuditLog;
+
+/// This server's access to the archive. The default means that none is configured. Clones share state.
+#[derive(Debug, Clone, Default)]
+pub struct Archive {
+    store: Option<Arc<CountingStore>>,
+    url: Arc<str>,
+    interval: Duration,
+    status: Arc<Mutex<ArchiveStatus>>,
+}
+
+#[derive(Debug, Default)]
+struct ArchiveStatus {
+    /// The latest failure, and the time of the first in its series.
+    problem: Option<(String, Timestamp)>,
+    release_blocked_by: String,
+    /// Objects that a read found damaged, until the damage is recorded or refuted.
+    suspects: BTreeSet<String>,
+    /// Makes the job check the archive even if the log is idle.
+    has_failed_read: bool,
+}
+
+impl Archive {
+    #[must_use]
+    pub fn new(store: Arc<dyn ObjectStore>, url: String, interval: Duration) -> Self {
+        Self {
+            store: Some(Arc::new(CountingStore::new(store))),
+            url: url.into(),
+            interval,
+            status: Arc::default(),
+        }
+    }
+
+    /// # Errors
+    /// If the configuration is invalid. The store is not contacted.
+    pub fn open(host: &Host, config: Option<&ArchiveConfig>) -> Result<Self, ObjectError> {
+        let Some(config) = config else {
+            return Ok(Self::default());
+        };
+        let store = mintmark_archive::open(host, config)?;
+        Ok(Self::new(store, config.url.to_string(), config.interval))
+    }
+
+    #[must_use]
+    pub fn store(&self) -> Option<Arc<dyn ObjectStore>> {
+        let store: Arc<CountingStore> = self.store.clone()?;
+        Some(store)
+    }
+
+    /// Reports a failed read, so that the job investigates it.
+    pub fn report(&self, error: &ArchiveError) {
+        let mut status = self.status.lock();
+        status.has_failed_read = true;
+        if status.suspects.len() < DAMAGED_OBJECTS_MAX {
+            status
+                .suspects
+                .extend(error.damaged_path().map(str::to_owned));
+        }
+    }
+}
+
+impl AuditLog {
+    #[must_use]
+    pub fn with_archive(self, archive: Archive) -> Self {
+        Self { archive, ..self }
+    }
+
+    /// Starts archiving and releasing events. Call it after all sinks have started.
+    pub fn start_archive(&self, host: &Host, consensus: Consensus, tasks: &Tasks) {
+        let job = Box::pin(ArchiveJob::new(host, consensus, self).run());
+        let shutdown = tasks.cancellation_token();
+        tasks.spawn("audit archive", async move {
+            shutdown.run_until_cancelled(job).await;
+        });
+    }
+}

@@ -1,0 +1,223 @@
+//! The job that runs on every server. The leader archives and releases, and followers check that they can read.
+//!
+//! While the log is idle, archived and undamaged, and no release is due, the job sends no request to the store.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use mintmark_consensus::Consensus;
+use mintmark_identity::entropy::draw_u64;
+use mintmark_runtime::Host;
+use mintmark_runtime::backoff::Backoff;
+use mintmark_state::keeps_for_a_time;
+use tokio::time::Instant;
+
+use super::progress::UploadProgress;
+use super::release::ReleasePlan;
+use super::round::{Round, RoundError};
+use crate::AuditLog;
+use crate::retention::CHECK_INTERVAL;
+
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+/// A drop makes all earlier events unavailable, so the archive must have failed for this many intervals in a row.
+const INTERVALS_BEFORE_DROP: u32 = 10;
+
+pub(super) struct ArchiveJob {
+    host: Host,
+    consensus: Consensus,
+    audit: AuditLog,
+    progress: Option<UploadProgress>,
+    /// The archived size at this follower's last successful probe.
+    probed: Option<u64>,
+    /// The first event that this server cannot read from the archive. The leader treats it like a sink's position.
+    first_needed: Arc<AtomicU64>,
+    failing_since: Option<Instant>,
+}
+
+impl ArchiveJob {
+    pub(super) fn new(host: &Host, consensus: Consensus, audit: &AuditLog) -> Self {
+        let first_needed = Arc::new(AtomicU64::new(
+            audit.archive.store.as_ref().map_or(u64::MAX, |_| 0),
+        ));
+        audit.delivery_progress.track(&first_needed);
+        Self {
+            host: host.clone(),
+            consensus,
+            audit: audit.clone(),
+            progress: None,
+            probed: None,
+            first_needed,
+            failing_since: None,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        let archive = &self.audit.archive;
+        let interval = archive
+            .store
+            .as_ref()
+            .map_or(CHECK_INTERVAL, |_| archive.interval);
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, interval);
+        loop {
+            let pause = match self.run_round().await {
+                Ok(true) => continue,
+                Ok(false) => {
+                    backoff.reset();
+                    // A follower must notice soon that it has become the leader.
+                    self.progress
+                        .as_ref()
+                        .map_or(interval.min(CHECK_INTERVAL), |_| interval)
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "failed to archive or release audit events");
+                    backoff.next_delay(draw_u64(&*self.host.entropy))
+                }
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Returns true if more work is waiting.
+    pub(super) async fn run_round(&mut self) -> Result<bool, RoundError> {
+        let Some(mut round) = Round::new(&self.host, &self.consensus, &self.audit) else {
+            if self.audit.archive.store.is_none() {
+                // A window that was removed must not keep holding back erasure.
+                self.first_needed.store(u64::MAX, Ordering::Relaxed);
+            }
+            return Ok(false);
+        };
+        self.progress
+            .take_if(|progress| !progress.applies_to(&round));
+        let outcome = match round.leader_term {
+            Some(_) => Box::pin(self.lead(&mut round)).await,
+            None => Box::pin(self.follow(&round)).await.map(|()| false),
+        };
+        if !matches!(outcome, Err(RoundError::Interrupted(_))) {
+            let problem = outcome.as_ref().err().map(ToString::to_string);
+            self.audit
+                .archive
+                .set_problem(problem, self.host.clock.now());
+        }
+        outcome
+    }
+
+    /// After all archived events have been dropped, the archive can be removed from the configuration.
+    fn needs_archive(&self, round: &Round) -> bool {
+        self.audit.archive.store.is_some() || round.storage.archived > round.storage.dropped
+    }
+
+    /// Returns true if a recent failure calls for another look at the store.
+    fn take_doubt(&self) -> bool {
+        let mut status = self.audit.archive.status.lock();
+        std::mem::take(&mut status.has_failed_read)
+            || status.problem.is_some()
+            || !status.suspects.is_empty()
+    }
+
+    pub(super) async fn follow(&mut self, round: &Round) -> Result<(), RoundError> {
+        self.failing_since = None;
+        self.audit.archive.status.lock().release_blocked_by.clear();
+        let outcome = self.probe(round).await;
+        // The position would also hold back erasure and drops, which need no archive.
+        let first_needed = match round.settings.drop_unarchived || keeps_for_a_time(&round.settings)
+        {
+            true => u64::MAX,
+            false => self.probed.unwrap_or(0),
+        };
+        self.first_needed.store(first_needed, Ordering::Relaxed);
+        let _ = self
+            .consensus
+            .first_needed_leaf(self.audit.delivery_progress.first_undelivered());
+        outcome
+    }
+
+    async fn probe(&mut self, round: &Round) -> Result<(), RoundError> {
+        let is_current = !self.take_doubt() && self.probed == Some(round.storage.archived);
+        if is_current || round.storage.parts.is_empty() || !self.needs_archive(round) {
+            return Ok(());
+        }
+        self.probed = None;
+        let suspects = self.audit.archive.status.lock().suspects.clone();
+        let damaged = round.probe(&suspects).await?;
+        self.probed = damaged.is_empty().then_some(round.storage.archived);
+        let mut status = self.audit.archive.status.lock();
+        status.suspects.retain(|path| !suspects.contains(path));
+        status.suspects.extend(damaged);
+        Ok(())
+    }
+
+    async fn lead(&mut self, round: &mut Round) -> Result<bool, RoundError> {
+        self.first_needed.store(u64::MAX, Ordering::Relaxed);
+        let mut plan = round.plan_release().await?;
+        let has_store = self.audit.archive.store.is_some();
+        let patience = self.audit.archive.interval * INTERVALS_BEFORE_DROP;
+        let has_given_up = !has_store
+            || self
+                .failing_since
+                .is_some_and(|since| since.elapsed() >= patience);
+        let may_drop = round.settings.drop_unarchived && has_given_up;
+        let released = round.storage.released;
+
+        let outcome = match self.needs_archive(round) {
+            true => Box::pin(self.archive(round, plan.as_mut(), may_drop)).await,
+            false => Ok(false),
+        };
+        let is_unusable = !has_store || matches!(outcome, Err(RoundError::Archive(_)));
+        self.failing_since = is_unusable.then(|| self.failing_since.unwrap_or_else(Instant::now));
+        match &mut plan {
+            Some(plan) if is_unusable && may_drop => round.drop_events(plan).await?,
+            Some(plan) if is_unusable => plan.limit(0, "the leader cannot use the archive"),
+            _ => {}
+        }
+        let stalled = plan.as_ref().filter(|_| round.storage.released == released);
+        let reason = stalled
+            .and_then(|plan| plan.blocked_by(round))
+            .unwrap_or_default();
+        reason.clone_into(&mut self.audit.archive.status.lock().release_blocked_by);
+        outcome
+    }
+
+    async fn archive(
+        &mut self,
+        round: &mut Round,
+        plan: Option<&mut ReleasePlan>,
+        may_drop: bool,
+    ) -> Result<bool, RoundError> {
+        let is_idle = !self.take_doubt()
+            && plan
+                .as_ref()
+                .is_none_or(|plan| plan.blocked_by(round).is_some())
+            && self
+                .progress
+                .as_ref()
+                .is_some_and(|progress| progress.covers(round.latest.size))
+            && self.audit.reported_damage(&self.consensus).is_empty();
+        if is_idle {
+            return Ok(false);
+        }
+        // A leader that is still replaying its log, or was deposed, would judge the archive by an outdated state.
+        let is_current = Box::pin(self.consensus.read_index()).await.is_ok()
+            && self.consensus.read(|state| {
+                *state.audit_storage() == round.storage && state.audit_log_name() == round.log
+            });
+        if !is_current {
+            return Err(RoundError::Interrupted("the state is outdated".to_owned()));
+        }
+        round.check_archiving_is_allowed()?;
+        let mut is_changed = round.claim(may_drop).await?;
+        if let Some(progress) = &self.progress {
+            is_changed |= !progress.matches_store(round).await?;
+        }
+        let progress = match self.progress.take().filter(|_| !is_changed) {
+            Some(progress) => progress,
+            None => UploadProgress::resume(round).await?,
+        };
+        let progress = self.progress.insert(progress);
+        let mut has_backlog = progress.advance(round).await?;
+        if let Some(plan) = plan {
+            has_backlog |= round.release_archived(plan, progress.signed).await?;
+        }
+        Ok(has_backlog)
+    }
+}

@@ -1,0 +1,123 @@
+//! Checks that the store contains this cluster's archive before anything is written to it or concluded from it.
+//!
+//! An unmounted volume and a mistyped URL look like an empty archive. Once events are archived, an empty store is
+//! therefore an outage, and a new archive starts there only if the settings allow it.
+
+use mintmark_archive::layout::{CLUSTER, DESCRIPTION, LogDescription, join};
+use mintmark_proto::mintmark::raft::v1::RecordAuditArchive;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_state::{FORMAT_AUDIT_ARCHIVE, State, keeps_for_a_time};
+
+use super::round::{Round, RoundError};
+
+impl Round {
+    /// Fails if the cluster cannot record an archive.
+    pub(super) fn check_archiving_is_allowed(&self) -> Result<(), RoundError> {
+        let problem = if self.consensus.read(State::format_version) < FORMAT_AUDIT_ARCHIVE {
+            "archiving starts when the cluster's upgrade to this release is complete; run `mintmark cluster finish-upgrade`"
+        } else if keeps_for_a_time(&self.settings) {
+            "archiving cannot start while a retention period is set, because archived events cannot be erased; run \
+             `mintmark cluster settings --audit-keep-issuances forever --audit-keep-denials forever \
+             --audit-keep-changes forever`"
+        } else {
+            return Ok(());
+        };
+        Err(RoundError::Archive(problem.to_owned()))
+    }
+
+    /// Marks the store as this cluster's and this epoch's. Returns true if the log's directory is new.
+    pub(super) async fn claim(&mut self, may_drop: bool) -> Result<bool, RoundError> {
+        let store = self.store()?;
+        if !self.has_marker().await? {
+            if self.is_archive_gone().await? {
+                self.restart(may_drop).await?;
+            }
+            store.create(CLUSTER, self.marker().into()).await?;
+            // Another cluster may have been faster.
+            self.confirm_ownership().await?;
+        }
+        let path = join(&self.log, DESCRIPTION);
+        let own = LogDescription {
+            origin: self.key.name().to_owned(),
+            vkey: self.key.to_string(),
+            parts: self.parts.clone(),
+        };
+        let mut content = store.get(&path).await?;
+        let is_new = content.is_none();
+        if is_new {
+            store.create(&path, own.to_string().into()).await?;
+            content = store.get(&path).await?;
+        }
+        match content.as_deref().and_then(LogDescription::parse) {
+            Some(found) if found.origin == own.origin && found.vkey == own.vkey => Ok(is_new),
+            _ => Err(self.foreign_object(&path, "log")),
+        }
+    }
+
+    /// Fails unless the store has this cluster's marker. A volume can be unmounted at any time, so this follows the
+    /// reads on which a decision is based.
+    pub(super) async fn confirm_ownership(&self) -> Result<(), RoundError> {
+        if self.has_marker().await? {
+            return Ok(());
+        }
+        Err(self.no_archive("all servers must use the same bucket or shared directory"))
+    }
+
+    fn marker(&self) -> String {
+        format!("cluster-id {}\n", hex::encode(self.cluster_id))
+    }
+
+    async fn has_marker(&self) -> Result<bool, RoundError> {
+        match self.store()?.get(CLUSTER).await? {
+            Some(content) if content != self.marker() => {
+                Err(self.foreign_object(CLUSTER, "cluster"))
+            }
+            content => Ok(content.is_some()),
+        }
+    }
+
+    /// Distinguishes the loss of a whole archive from a new one, and from the loss of only the marker.
+    async fn is_archive_gone(&self) -> Result<bool, RoundError> {
+        match self.storage.parts.last() {
+            Some(part) if self.storage.archived > self.storage.dropped => Ok(self
+                .store()?
+                .get(&join(&part.log, DESCRIPTION))
+                .await?
+                .is_none()),
+            _ => Ok(false),
+        }
+    }
+
+    /// Records that nothing is archived. This precedes the first write, after which the store no longer looks empty.
+    async fn restart(&mut self, may_drop: bool) -> Result<(), RoundError> {
+        if !may_drop && self.storage.released > self.storage.dropped {
+            return Err(self.no_archive("if the archive has moved, copy all of its objects there"));
+        }
+        if !may_drop && self.settings.keep_local_seconds != 0 {
+            return Err(self.no_archive("to start a new archive there, run `mintmark cluster settings --audit-keep-local forever`"));
+        }
+        let record = RecordAuditArchive {
+            log: self.log.clone(),
+            restart: true,
+            ..RecordAuditArchive::default()
+        };
+        self.propose(Body::RecordAuditArchive(record)).await?;
+        self.parts.clone_from(&self.storage.parts);
+        tracing::warn!("the audit archive is empty; starting a new one");
+        Ok(())
+    }
+
+    fn no_archive(&self, advice: &str) -> RoundError {
+        let url = &self.audit.archive.url;
+        RoundError::Archive(format!(
+            "{url} does not contain the cluster's audit archive; check the URL and any mount; {advice}"
+        ))
+    }
+
+    fn foreign_object(&self, path: &str, kind: &str) -> RoundError {
+        let url = &self.audit.archive.url;
+        RoundError::Archive(format!(
+            "{url}/{path} belongs to another {kind}; give each cluster its own URL, or delete that object if it is corrupt"
+        ))
+    }
+}

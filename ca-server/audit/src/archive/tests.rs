@@ -1,0 +1,274 @@
+//! The job against a faulty store.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod site;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use mintmark_archive::layout::checkpoint_path;
+use mintmark_archive::testing::MemoryStore;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_runtime::testing::sample_or_exhaustive;
+use mintmark_state::erased::erase_leaf_content;
+use mintmark_state::testing::{LOG_ORIGIN, next_epoch};
+use mintmark_tlog::Checkpoint;
+use mintmark_tlog::note::NoteSigner;
+
+use self::site::Site;
+
+const BUNDLE: &str = "1/tile/entries/000";
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_continues_an_interrupted_round_in_a_write_once_store() {
+    let mut site = Site::start().await;
+    let store = site.store.clone();
+    store.set_write_once(true);
+    for requests in 0..30 {
+        store.fail_after(requests);
+        site.restart_job(Some(&store));
+        let archived = site.run(1).await.archived;
+        assert!(archived == 0 || store.paths().contains(&checkpoint_path("1", archived)));
+    }
+    store.set_down(false);
+    assert_eq!(site.assert_settles(&store).await.released, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_waits_for_the_window_and_for_sinks() {
+    let mut site = Site::start().await;
+    site.run(1).await;
+    site.set(|settings| settings.keep_local_seconds = 6).await;
+    let health = site.run(3).await;
+    assert_eq!((health.released, &*health.release_blocked_by), (0, ""));
+    let sink = Arc::new(AtomicU64::new(255));
+    site.audit.delivery_progress.track(&sink);
+    assert!(site.run(4).await.release_blocked_by.contains("sink"));
+    sink.store(256, Ordering::Relaxed);
+    let health = site.run(1).await;
+    assert_eq!((health.released, &*health.release_blocked_by), (256, ""));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_released_while_the_store_is_down_full_or_loses_writes() {
+    let mut site = Site::released().await;
+    let store = site.store.clone();
+    site.fill_tile().await;
+    for fault in [
+        MemoryStore::set_down,
+        MemoryStore::set_full,
+        MemoryStore::set_loses_writes,
+    ] {
+        fault(&store, true);
+        let health = site.run(5).await;
+        assert!(
+            !health.problem.is_empty() && health.archived < 512,
+            "{health:?}"
+        );
+        assert_eq!(health.released, 256);
+        fault(&store, false);
+    }
+    assert_eq!(site.assert_settles(&store).await.released, 512);
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_to_local_events_is_repaired_before_their_release() {
+    let mut site = Site::start().await;
+    // More tiles than the random sample covers. The larger log needs two batches and has a full tile on level 1.
+    let tiles: u64 = sample_or_exhaustive(6, 258);
+    for _ in 1..tiles {
+        site.fill_tile().await;
+    }
+    let store = site.store.clone();
+    site.run(3).await;
+    store.remove("1/tile/1/000");
+    for index in 0..tiles {
+        store.alter(&format!("1/tile/entries/{index:03}"));
+        store.remove(&format!("1/tile/0/{index:03}"));
+    }
+    site.set(|settings| settings.keep_local_seconds = 1).await;
+    assert_eq!(site.assert_settles(&store).await.released, tiles * 256);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_altered_object_that_cannot_be_replaced_keeps_its_events_local() {
+    let mut site = Site::start().await;
+    site.run(1).await;
+    site.store.set_write_once(true);
+    site.store.alter(BUNDLE);
+    site.set(|settings| settings.keep_local_seconds = 1).await;
+    let health = site.run(3).await;
+    assert_eq!(
+        (health.released, health.damaged),
+        (0, vec![BUNDLE.to_owned()])
+    );
+    site.store.alter(BUNDLE);
+    assert_eq!(site.run(1).await.released, 256);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_object_blocks_release_until_the_operator_accepts_the_loss() {
+    let mut site = Site::released().await;
+    site.store.remove(BUNDLE);
+    site.fill_tile().await;
+    let health = site.run(3).await;
+    assert_eq!((health.released, health.archived), (256, health.size));
+    assert!(health.release_blocked_by.contains(BUNDLE), "{health:?}");
+    site.set(|settings| settings.drop_unarchived = true).await;
+    assert_eq!(site.run(1).await.released, 512);
+    site.set(|settings| settings.drop_unarchived = false).await;
+    site.fill_tile().await;
+    let health = site.run(3).await;
+    assert_eq!(
+        (health.released, health.dropped, health.damaged.len()),
+        (768, 0, 0)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_are_dropped_only_after_a_lasting_outage() {
+    let mut site = Site::released().await;
+    let store = site.store.clone();
+    site.set(|settings| settings.drop_unarchived = true).await;
+    store.set_down(true);
+    site.fill_tile().await;
+    assert_eq!(site.run(9).await.released, 256);
+    assert_eq!(site.run(3).await.dropped, 512);
+    store.set_down(false);
+    site.assert_settles(&store).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_without_the_archive_releases_nothing_unless_it_may_drop() {
+    let mut site = Site::released().await;
+    site.restart_job(None);
+    site.fill_tile().await;
+    let health = site.run(3).await;
+    assert!(
+        health.problem.contains("[audit.archive]") && health.released == 256,
+        "{health:?}"
+    );
+    site.set(|settings| settings.drop_unarchived = true).await;
+    let health = site.run(2).await;
+    assert_eq!((health.dropped, &*health.problem), (512, ""));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_store_becomes_the_archive_only_if_nothing_is_lost_or_the_operator_agrees() {
+    let mut site = Site::start().await;
+    site.run(1).await;
+    let (second, third) = (MemoryStore::default(), MemoryStore::default());
+    site.restart_job(Some(&second));
+    site.assert_settles(&second).await;
+    site.set(|settings| settings.keep_local_seconds = 1).await;
+    site.run(2).await;
+
+    site.restart_job(Some(&third));
+    assert!(site.run(12).await.problem.contains("has moved"));
+    assert!(third.paths().is_empty());
+    site.set(|settings| settings.drop_unarchived = true).await;
+    assert_eq!(site.assert_settles(&third).await.dropped, 256);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_archive_of_another_cluster_log_or_history_is_left_alone() {
+    let mut site = Site::start().await;
+    let fork = |size| {
+        let text = Checkpoint {
+            origin: LOG_ORIGIN.to_owned(),
+            size,
+            root: [1; 32],
+        }
+        .to_text();
+        (
+            checkpoint_path("1", size),
+            site.signer.sign(&text).unwrap().to_string(),
+            "reverted",
+        )
+    };
+    let cases = [
+        (
+            "cluster".to_owned(),
+            "cluster-id 00\n".to_owned(),
+            "another cluster",
+        ),
+        (
+            "1/log".to_owned(),
+            format!("origin {LOG_ORIGIN}\nvkey other\npart 1 0\n"),
+            "another log",
+        ),
+        fork(100),
+        fork(9_000),
+    ];
+    for (path, content, expected) in cases {
+        let store = MemoryStore::default();
+        store.put(&path, content);
+        site.restart_job(Some(&store));
+        let health = site.run(2).await;
+        assert!(
+            health.problem.contains(expected) && health.archived == 0,
+            "{health:?}"
+        );
+        assert!(!store.paths().concat().contains("tile"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_epoch_continues_in_its_own_directory() {
+    let mut site = Site::released().await;
+    let (store, before) = (site.store.clone(), site.store.paths());
+    let epoch = site.server.consensus.read(next_epoch);
+    site.signer = NoteSigner::from_seed(&epoch.log_key.as_ref().unwrap().origin, &[8; 32]).unwrap();
+    site.propose(Body::BeginEpoch(epoch)).await;
+    site.fill_tile().await;
+    let health = site.assert_settles(&store).await;
+    assert_eq!((health.dropped, health.released), (0, 512));
+    assert!(
+        store
+            .paths()
+            .iter()
+            .all(|path| before.contains(path) || path.starts_with("2-"))
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_existing_log_is_adopted_after_the_upgrade_and_without_retention() {
+    let mut site = Site::before_upgrade().await;
+    let store = site.store.clone();
+    site.fill_tile().await;
+    assert!(site.run(1).await.problem.contains("upgrade"));
+    site.upgrade().await;
+    site.set(|settings| settings.keep_denials_seconds = 400 * 86_400)
+        .await;
+    assert!(site.run(1).await.problem.contains("retention"));
+    assert_eq!(store.requests(), 0);
+
+    let leaf = site.audit.leaves.read(9, 10, 1).await.unwrap();
+    let erased = erase_leaf_content(&leaf[0]).unwrap();
+    site.audit
+        .leaves
+        .replace(vec![(9, erased.into())])
+        .await
+        .unwrap();
+    site.set(|settings| settings.keep_denials_seconds = 0).await;
+    site.run(1).await;
+    site.set(|settings| settings.keep_local_seconds = 1).await;
+    assert_eq!(site.assert_settles(&store).await.released, 256);
+    assert!(store.paths().contains(&format!("{BUNDLE}.erased")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_needs_its_events_until_it_sees_the_leaders_objects() {
+    let mut site = Site::start().await;
+    let archived = site.run(1).await.archived;
+    site.restart_job(None);
+    assert_eq!(site.follow().await, 0);
+    let unshared = MemoryStore::default();
+    site.restart_job(Some(&unshared));
+    for path in ["cluster", "1/tile/0/000"] {
+        assert_eq!(site.follow().await, 0);
+        unshared.put(path, site.store.remove(path).unwrap());
+    }
+    assert_eq!(site.follow().await, archived);
+    assert_eq!(unshared.paths().len(), 2, "only the leader writes");
+}

@@ -1,0 +1,288 @@
+//! Reads the lost period from the audit archive.
+//!
+//! The restored state's own log is verified with the state's log key, and must extend one of its roots. Logs that
+//! earlier restores started are verified only with the keys that the archive claims, so they can add denials, but never
+//! cancel one. A missing, altered or erased event is an error.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use futures_util::{StreamExt as _, stream};
+use mintmark_archive::layout::{CHECKPOINT, DESCRIPTION, log_name};
+use mintmark_archive::{ArchiveError, ArchivedLog, ObjectError, ObjectStore, VerifiedTiles};
+use mintmark_events::document::decode_leaf_at;
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::state::v1::Snapshot;
+use mintmark_state::State;
+use mintmark_tlog::Checkpoint;
+use mintmark_tlog::checked_tiles::edge_tiles;
+use mintmark_tlog::note::NoteVerifier;
+use mintmark_tlog::prefix::TreePrefix;
+use mintmark_tlog::tile::{TILE_WIDTH, TileLevel, encode_hashes};
+use prost::Message as _;
+use thiserror::Error;
+
+use super::log_copy::{LogCopyError, LogCopyReader, LostPeriod};
+
+const CONCURRENT_READS: usize = 16;
+const LOGS_MAX: usize = 1000;
+
+/// An error reading the lost period from an archive.
+#[derive(Debug, Error)]
+pub enum ReadArchiveError {
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error(transparent)]
+    Copy(#[from] LogCopyError),
+    #[error("the archive has no checkpoint of the log {0}")]
+    NoCheckpoint(String),
+    #[error("the archived checkpoint is not signed by the key of the log {0}")]
+    InvalidCheckpoint(String),
+    #[error("the archived log and the restored state have different histories")]
+    Diverged,
+    #[error("event {0} cannot be decoded; a newer release may have written it")]
+    Undecodable(u64),
+    #[error("cannot read the log {log}, which an earlier restore started")]
+    LaterLog { log: String, source: Box<Self> },
+}
+
+impl From<ObjectError> for ReadArchiveError {
+    fn from(error: ObjectError) -> Self {
+        Self::Archive(error.into())
+    }
+}
+
+type Result<T> = std::result::Result<T, ReadArchiveError>;
+
+/// The events of one archived log, up to its newest checkpoint.
+#[derive(Debug)]
+pub struct ArchivedEvents(VerifiedTiles);
+
+impl ArchivedEvents {
+    /// Opens the log that has this verifier key. The store's root is the archive or the log's directory.
+    ///
+    /// # Errors
+    /// If the log is absent, or its newest checkpoint cannot be verified.
+    pub fn open<'a>(
+        store: &'a Arc<dyn ObjectStore>,
+        vkey: &'a str,
+    ) -> LocalBoxFuture<'a, Result<Self>> {
+        Box::pin(async move {
+            let is_archive = store.get(DESCRIPTION).await?.is_none();
+            let directory = is_archive.then_some(name_in(vkey));
+            Self::verify(
+                &ArchivedLog::open(Arc::clone(store), directory).await?,
+                vkey,
+            )
+            .await
+        })
+    }
+
+    async fn verify(log: &ArchivedLog, vkey: &str) -> Result<Self> {
+        let name = || name_in(vkey).to_owned();
+        let note = log.read(CHECKPOINT).await?;
+        let note = note.ok_or_else(|| ReadArchiveError::NoCheckpoint(name()))?;
+        let checkpoint = NoteVerifier::parse(vkey)
+            .ok()
+            .and_then(|key| Checkpoint::open(&String::from_utf8_lossy(&note), &key).ok())
+            .ok_or_else(|| ReadArchiveError::InvalidCheckpoint(name()))?;
+        Ok(Self(log.verified(&checkpoint).await?))
+    }
+
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.0.size()
+    }
+
+    /// Returns the event at `index`, which may be a placeholder.
+    ///
+    /// # Errors
+    /// If the event cannot be read and verified.
+    pub fn get(&self, index: u64) -> LocalBoxFuture<'_, Result<Leaf>> {
+        Box::pin(async move {
+            let bundle = self.0.bundle(index / TILE_WIDTH).await?;
+            let leaf = bundle.get((index % TILE_WIDTH) as usize);
+            let leaf = leaf.and_then(|leaf| decode_leaf_at(index, leaf).ok());
+            leaf.ok_or(ReadArchiveError::Undecodable(index))
+        })
+    }
+
+    /// Reads the events from index `first` to the end.
+    ///
+    /// # Errors
+    /// If one of them cannot be read and verified, or is a placeholder.
+    pub fn read_from(&self, first: u64) -> LocalBoxFuture<'_, Result<LostPeriod>> {
+        Box::pin(async move {
+            let numbers = first / TILE_WIDTH..self.size().div_ceil(TILE_WIDTH);
+            let mut indexes = numbers.start * TILE_WIDTH..;
+            let bundles = stream::iter(numbers).map(|number| self.0.bundle(number));
+            let mut bundles = bundles.buffered(CONCURRENT_READS);
+            let mut reader = LogCopyReader::default();
+            while let Some(bundle) = bundles.next().await {
+                let bundle = bundle?;
+                let leaves = bundle.iter().zip(&mut indexes);
+                for (leaf, index) in leaves.filter(|(_, index)| *index >= first) {
+                    take(&mut reader, index, leaf)?;
+                }
+            }
+            let last = self.get(self.size().saturating_sub(1)).await?;
+            let mut period = reader.into_period(true);
+            period.until = Some(Timestamp::from_unix_millis(last.time_ms));
+            Ok(period)
+        })
+    }
+
+    /// Returns true if the first `size` events have this root hash.
+    async fn extends(&self, size: u64, root: &[u8]) -> Result<bool> {
+        let mut edge = Vec::new();
+        for tile in edge_tiles(size) {
+            if let TileLevel::Hashes(level) = tile.level {
+                let mut hashes = self.0.hash_tile(level, tile.index).await?;
+                hashes.truncate(tile.width.into());
+                edge.push(encode_hashes(&hashes));
+            }
+        }
+        Ok(TreePrefix::from_tiles(size, &edge).is_ok_and(|prefix| prefix.root() == root))
+    }
+
+    /// Returns the number of events that this log shares with the state, or `None` if it only lags behind the state. A
+    /// survivor can have events of its own, which it never committed, or appended after its disk was reverted.
+    async fn shared_with(&self, state: &State) -> Result<Option<u64>> {
+        let snapshot = Snapshot::decode(&*state.encode()).unwrap_or_default();
+        let mut roots = snapshot.recent_roots;
+        roots.retain(|known| known.size <= self.size());
+        if roots.is_empty() {
+            return Ok(None);
+        }
+        // The bisection starts at the newest root, which usually matches.
+        let (mut range, mut shared) = (0..roots.len(), None);
+        let mut probe = range.end.saturating_sub(1);
+        while let Some(known) = roots.get(probe).filter(|_| !range.is_empty()) {
+            match self.extends(known.size, &known.root).await? {
+                true => (range.start, shared) = (probe.saturating_add(1), Some(known.size)),
+                false => range.end = probe,
+            }
+            probe = range.start.midpoint(range.end);
+        }
+        let shared = shared.ok_or(ReadArchiveError::Diverged)?;
+        Ok((shared < self.size() || shared == state.audit_size()).then_some(shared))
+    }
+
+    /// Bisects `range` for the first event that is newer than the state.
+    async fn first_after(&self, state: &State, mut range: Range<u64>) -> Result<u64> {
+        let end_of_state = (state.last_command_time().unix_millis(), state.audit_size());
+        while !range.is_empty() {
+            let middle = range.start.midpoint(range.end);
+            match (self.get(middle).await?.time_ms, middle) < end_of_state {
+                true => range.start = middle.saturating_add(1),
+                false => range.end = middle,
+            }
+        }
+        Ok(range.end)
+    }
+}
+
+/// Returns the name of the log that a verifier key belongs to.
+fn name_in(vkey: &str) -> &str {
+    log_name(vkey.split('+').next().unwrap_or_default())
+}
+
+fn take(reader: &mut LogCopyReader, index: u64, bytes: &[u8]) -> Result<()> {
+    let leaf = decode_leaf_at(index, bytes).map_err(|_| ReadArchiveError::Undecodable(index))?;
+    // No hash covers a placeholder's action, so any placeholder could hide a revocation.
+    if !leaf.erased_sha256.is_empty() {
+        let action = leaf.action;
+        return Err(LogCopyError::ErasedLeaf {
+            leaf: index,
+            action,
+        }
+        .into());
+    }
+    // Nearly all events are issuances, which are not worth converting.
+    if leaf.action.ends_with(".issue") {
+        return Ok(());
+    }
+    reader
+        .take_leaf(leaf)
+        .ok_or(ReadArchiveError::Undecodable(index))
+}
+
+/// Reads everything that the archive has after `state`. Also returns the names of the later logs that contributed.
+///
+/// # Errors
+/// If the archive ends before the state, or an event after the state cannot be read and verified.
+pub fn read_archive<'a>(
+    store: &'a Arc<dyn ObjectStore>,
+    state: &'a State,
+) -> LocalBoxFuture<'a, Result<(LostPeriod, Vec<String>)>> {
+    Box::pin(async move {
+        let vkey = state
+            .log_verifier()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let own = ArchivedEvents::open(store, &vkey).await?;
+        let mut period = LostPeriod::default();
+        if let Some(shared) = own.shared_with(state).await? {
+            period = own.read_from(shared).await?;
+        }
+        let mut later_logs = Vec::new();
+        for log in other_logs(store.list("", LOGS_MAX).await?, state) {
+            match read_later_log(store, &log, state).await {
+                Ok(Some(later)) => {
+                    period.add_later_log(later);
+                    later_logs.push(log);
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    let source = Box::new(error);
+                    return Err(ReadArchiveError::LaterLog { log, source });
+                }
+            }
+        }
+        if period.until.is_none() {
+            return Err(ReadArchiveError::Copy(LogCopyError::TooOld {
+                last_leaf: own.size().saturating_sub(1),
+                known_leaf_count: state.audit_size(),
+            }));
+        }
+        Ok((period, later_logs))
+    })
+}
+
+/// Selects the logs that may be newer than the state, ordered by epoch. Two restores can start the same epoch.
+fn other_logs(names: Vec<String>, state: &State) -> Vec<String> {
+    let epoch = |name: &str| name.split_once('-')?.0.parse::<u64>().ok();
+    let mut logs = Vec::<String>::new();
+    for name in names {
+        if name != state.audit_log_name() && epoch(&name) >= Some(state.epoch()) {
+            logs.insert(logs.partition_point(|log| epoch(log) <= epoch(&name)), name);
+        }
+    }
+    logs
+}
+
+/// Returns `None` if the log has no events after the state. The log may have forked from the state's at any index, so
+/// its events are selected by time.
+async fn read_later_log(
+    store: &Arc<dyn ObjectStore>,
+    name: &str,
+    state: &State,
+) -> Result<Option<LostPeriod>> {
+    let log = ArchivedLog::open(Arc::clone(store), Some(name)).await?;
+    let events = match ArchivedEvents::verify(&log, log.vkey()).await {
+        // That cluster stopped during its first upload.
+        Err(ReadArchiveError::NoCheckpoint(_)) => return Ok(None),
+        events => events?,
+    };
+    let own_part = log.parts().last().map_or(0, |part| part.first)..events.size();
+    let first = events.first_after(state, own_part).await?;
+    if first == events.size() {
+        return Ok(None);
+    }
+    events.read_from(first).await.map(Some)
+}
+
+#[cfg(test)]
+mod tests;

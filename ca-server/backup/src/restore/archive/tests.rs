@@ -1,0 +1,187 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use mintmark_archive::ArchivePart;
+use mintmark_archive::layout::{LogDescription, checkpoint_path};
+use mintmark_archive::testing::MemoryStore;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{BanAgent, EvictAgent};
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_state::erased::erase_leaf_content;
+use mintmark_state::testing::*;
+use mintmark_tlog::note::NoteSigner;
+use mintmark_tlog::tile::encode_bundle;
+
+use super::*;
+
+const AGENTS: &str = "/spire/agent/test/";
+
+fn ban(cluster: &mut TestCluster, name: &str) {
+    cluster.sleep(1_000);
+    let agent_id = spiffe_id_text(AGENTS) + name;
+    cluster.accept(local_actor(), Body::BanAgent(BanAgent { agent_id }));
+}
+
+fn grow(cluster: &mut TestCluster, size: u64) {
+    while cluster.state.audit_size() < size {
+        let intent = cluster.server_intent(1);
+        cluster.issue(intent);
+    }
+}
+
+/// Returns a backup in the second bundle, and its cluster after a ban at index 600.
+fn history() -> (TestCluster, TestCluster) {
+    let mut backup = TestCluster::with_governance();
+    for name in ["b", "early"] {
+        backup.join(&format!("{AGENTS}{name}"), &["node:b"]);
+    }
+    grow(&mut backup, 300);
+    ban(&mut backup, "early");
+    let mut now = backup.clone();
+    grow(&mut now, 600);
+    ban(&mut now, "a");
+    grow(&mut now, 800);
+    (backup, now)
+}
+
+/// Returns a checkpoint and its verifier key. The first epoch's seed is 7.
+fn sign(state: &State, seed: u8) -> (String, String) {
+    let tree = Checkpoint {
+        origin: state.log_key().unwrap().origin.clone(),
+        size: state.audit_size(),
+        root: state.audit_root(),
+    };
+    let signer = NoteSigner::from_seed(&tree.origin, &[seed; 32]).unwrap();
+    (
+        signer.sign(&tree.to_text()).unwrap().to_string(),
+        signer.verifier().to_string(),
+    )
+}
+
+fn upload(store: &MemoryStore, cluster: &TestCluster, seed: u8) {
+    let (state, log) = (&cluster.state, cluster.state.audit_log_name());
+    let (note, vkey) = sign(state, seed);
+    let description = LogDescription {
+        origin: state.log_key().unwrap().origin.clone(),
+        vkey,
+        parts: vec![ArchivePart {
+            log: log.to_owned(),
+            first: 0,
+        }],
+    };
+    store.put(&format!("{log}/{DESCRIPTION}"), description.to_string());
+    store.put(&checkpoint_path(log, state.audit_size()), note);
+    store.put_tiles(
+        log,
+        &Vec::from_iter(cluster.leaves.iter().cloned().map(Into::into)),
+    );
+}
+
+fn archive(cluster: &TestCluster) -> Arc<MemoryStore> {
+    let store = Arc::<MemoryStore>::default();
+    upload(&store, cluster, 7);
+    store
+}
+
+async fn read(store: &Arc<MemoryStore>, backup: &TestCluster) -> Result<LostPeriod> {
+    let store: Arc<dyn ObjectStore> = store.clone();
+    Ok(read_archive(&store, &backup.state).await?.0)
+}
+
+async fn assert_refused(store: &Arc<MemoryStore>, backup: &TestCluster, reason: &str) {
+    let error = describe_with_causes(&read(store, backup).await.unwrap_err());
+    assert!(error.contains(reason), "{error}");
+}
+
+fn denials(period: &LostPeriod) -> Vec<String> {
+    let all = period.denials(|_, _| true).unwrap().into_iter();
+    all.map(|one| one.action + &one.subject.replace(&spiffe_id_text(AGENTS), " "))
+        .collect()
+}
+
+#[tokio::test]
+async fn only_events_after_the_backup_are_read() {
+    let (backup, now) = history();
+    let store = archive(&now);
+    store
+        .remove(&format!("{}/tile/entries/000", now.state.audit_log_name()))
+        .unwrap();
+    let period = read(&store, &backup).await.unwrap();
+    assert_eq!(denials(&period), ["agent.ban a"]);
+    assert_eq!(period.until, Some(now.timestamp()));
+    assert!(period.overlaps_known_log);
+    assert!(denials(&read(&store, &now).await.unwrap()).is_empty());
+}
+
+#[tokio::test]
+async fn an_altered_missing_or_erased_event_is_refused() {
+    let (backup, now) = history();
+    let store = archive(&now);
+    let path = format!("{}/tile/entries/002", now.state.audit_log_name());
+    store.alter(&path);
+    assert_refused(&store, &backup, "002 in the audit archive does not match").await;
+    store.remove(&path);
+    assert_refused(&store, &backup, "002 is missing").await;
+    let mut leaves = now.leaves;
+    leaves[599] = erase_leaf_content(&leaves[599]).unwrap();
+    store.put(
+        &(path + ".erased"),
+        encode_bundle(&leaves[512..768]).unwrap(),
+    );
+    assert_refused(&store, &backup, "only the hash of event 599").await;
+}
+
+#[tokio::test]
+async fn an_empty_older_or_foreign_archive_is_refused() {
+    let (backup, now) = history();
+    assert_refused(&archive(&backup), &now, "already has 800 events").await;
+    let store = Arc::<MemoryStore>::default();
+    assert_refused(&store, &backup, "does not contain the log").await;
+    upload(&store, &now, 9);
+    assert_refused(&store, &backup, "is not signed by").await;
+}
+
+#[tokio::test]
+async fn a_survivor_with_events_of_its_own_gets_the_denials_after_the_fork() {
+    let (mut survivor, now) = history();
+    let store = archive(&now);
+    ban(&mut survivor, "b");
+    for size in [310, 900] {
+        grow(&mut survivor, size);
+        assert_eq!(
+            denials(&read(&store, &survivor).await.unwrap()),
+            ["agent.ban a"]
+        );
+    }
+    let mut other = TestCluster::uninitialized();
+    other.sleep(1);
+    other.accept(local_actor(), Body::InitializeCluster(initialize()));
+    assert_refused(&store, &other, "different histories").await;
+}
+
+#[tokio::test]
+async fn the_log_of_an_earlier_restore_adds_denials_and_lifts_none() {
+    let (backup, now) = history();
+    let mut restored = backup.clone();
+    restored.now = now.now;
+    ban(&mut restored, "a");
+    restored.accept(local_actor(), Body::BeginEpoch(next_epoch(&restored.state)));
+    let agent_id = spiffe_id_text(AGENTS) + "a";
+    restored.accept(local_actor(), Body::EvictAgent(EvictAgent { agent_id }));
+    ban(&mut restored, "b");
+    let store = archive(&now);
+    upload(&store, &restored, 8);
+
+    let period = read(&store, &backup).await.unwrap();
+    assert_eq!(denials(&period), ["agent.ban a", "agent.ban b"]);
+    assert_eq!(
+        (period.last_epoch, period.until),
+        (2, Some(restored.timestamp()))
+    );
+    // This state is longer than the later log, which forked before it.
+    let period = read(&store, &now).await.unwrap();
+    assert_eq!(denials(&period).last().unwrap(), "agent.ban b");
+    assert!(denials(&read(&store, &restored).await.unwrap()).is_empty());
+
+    store.remove("2-0a0b0c0d/tile/1/000.p/1").unwrap();
+    assert_refused(&store, &backup, "cannot read the log 2-0a0b0c0d").await;
+}

@@ -1,0 +1,102 @@
+//! The `[audit.archive]` section.
+
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mintmark_archive::{ArchiveConfig, ArchiveUrl};
+use mintmark_runtime::config::DurationText;
+use serde::Deserialize;
+
+use super::RawAudit;
+use super::faults::ConfigFaultCollector;
+
+/// With a longer interval, `doctor` and the alerts would report a working archive as stalled.
+const INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(15 * 60);
+
+/// `[audit.archive]`
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RawArchive {
+    /// `file:///PATH` or `s3://BUCKET/PREFIX`.
+    pub url: String,
+    /// The URL of an S3-compatible server; default: AWS.
+    pub endpoint: Option<String>,
+    pub region: Option<String>,
+    /// PEM file of the CA that signed the endpoint's certificate.
+    pub ca_file: Option<PathBuf>,
+    /// How often new events are archived; default `1m`.
+    pub interval: Option<String>,
+}
+
+impl RawAudit {
+    pub(super) fn check_archive(&self, faults: &mut ConfigFaultCollector) -> Option<ArchiveConfig> {
+        self.archive.as_ref()?.check(faults)
+    }
+}
+
+impl RawArchive {
+    fn check(&self, faults: &mut ConfigFaultCollector) -> Option<ArchiveConfig> {
+        let key = "audit.archive.interval";
+        let interval = self
+            .interval
+            .as_deref()
+            .and_then(|text| faults.ok_or_add(key, DurationText::parse(text)));
+        let interval = interval.map_or(ArchiveConfig::DEFAULT_INTERVAL, |parsed| parsed.0);
+        if !INTERVALS.contains(&interval) {
+            faults.add(
+                key,
+                format!("is {interval:?}, but must be between 1s and 15m"),
+            );
+        }
+        let url = faults.ok_or_add("audit.archive.url", self.url.parse::<ArchiveUrl>())?;
+        let config = ArchiveConfig {
+            endpoint: self.endpoint.clone(),
+            region: self.region.clone(),
+            ca_file: self.ca_file.clone(),
+            interval,
+            ..ArchiveConfig::from_url(url)
+        };
+        faults.ok_or_add("audit.archive", config.check())?;
+        Some(config)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use mintmark_runtime::error_text::describe_with_causes;
+
+    #[test]
+    fn an_invalid_setting_is_reported_with_its_key() {
+        let parse = |section: &str| {
+            let text = format!(
+                "trust_domain = 'example.org'\ndata_dir = '/data'\n\
+                 [listen]\nadvertise_api = 'ca:1'\nadvertise_peer = 'ca:2'\n[audit.archive]\n{section}"
+            );
+            crate::config::parse(text.as_bytes(), Path::new("/server.toml"), &|_| None)
+        };
+        let archive = parse("url = 'file:///archive/'")
+            .unwrap()
+            .audit_archive
+            .unwrap();
+        assert_eq!(archive.url.to_string(), "file:///archive");
+        for (section, expected) in [
+            ("", "audit.archive.url"),
+            ("url = 'file://relative'", "audit.archive.url"),
+            (
+                "url = 's3://logs'\ninterval = '1d'",
+                "audit.archive.interval",
+            ),
+            ("url = 's3://logs'\nendpoint = 'localhost'", "endpoint"),
+            (
+                "url = 'file:///archive'\nregion = 'auto'",
+                "only to an s3:// URL",
+            ),
+        ] {
+            let error = describe_with_causes(&parse(section).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

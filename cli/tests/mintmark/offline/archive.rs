@@ -1,0 +1,71 @@
+//! Archives that are read without a server.
+
+use std::path::Path;
+
+use super::{Log, json, refused};
+
+/// Archives a log as a write-once store would: without a `checkpoint` file. Returns its key.
+fn archive(root: &Path, epoch: u8, size: u64, parts: &str) -> String {
+    let (origin, directory) = (
+        format!("example.org/audit/{epoch}"),
+        root.join(epoch.to_string()),
+    );
+    let log = Log::named(&origin, size, epoch);
+    log.publish(&directory, true);
+    std::fs::create_dir_all(directory.join("checkpoints")).unwrap();
+    let checkpoint = directory.join(format!("checkpoints/{:020}-{size}", !size));
+    std::fs::rename(directory.join("checkpoint"), checkpoint).unwrap();
+    let description = format!("origin {origin}\nvkey {}\n{parts}\n", log.vkey());
+    std::fs::write(directory.join("log"), description).unwrap();
+    std::fs::write(root.join("cluster"), "example.org").unwrap();
+    log.vkey()
+}
+
+#[test]
+fn each_epoch_is_read_at_its_newest_checkpoint_and_across_its_parts() {
+    let temporary = tempfile::tempdir().unwrap();
+    let (folder, root) = (temporary.path(), &temporary.path().join("archive"));
+    let first = &archive(root, 1, 300, "part 1 0");
+    let verify = ["verify", "archive", "--vkey", first, "--seen", "seen"];
+    assert_eq!(json(folder, &verify)["checked"], 300);
+    archive(root, 1, 600, "part 1 0");
+    std::fs::copy(folder.join("seen"), root.join("1/checkpoint")).unwrap();
+    let second = &archive(root, 2, 700, "part 1 0\npart 2 256");
+    for path in ["2/tile/0/000", "2/tile/entries/000", "1/tile/0/001.p/44"] {
+        std::fs::remove_file(root.join(path)).unwrap();
+    }
+    assert_eq!(json(folder, &verify)["checked"], 600);
+    let url = format!("file://{}/2", root.display());
+    json(
+        folder,
+        &[
+            "copy", "copy", "--leaves", "--source", &url, "--vkey", second,
+        ],
+    );
+    for (directory, source) in [
+        ("", "archive"),
+        ("", "archive/2/"),
+        ("archive/2", "."),
+        ("", "copy"),
+    ] {
+        let verified = json(
+            &folder.join(directory),
+            &["verify", source, "--vkey", second],
+        );
+        assert_eq!([&verified["checked"], &verified["only_hashes"]], [700, 0]);
+    }
+}
+
+#[test]
+fn only_an_altered_object_is_reported_as_tampering() {
+    let temporary = tempfile::tempdir().unwrap();
+    let root = temporary.path();
+    let verify = ["verify", "1", "--vkey", &archive(root, 1, 600, "part 1 0")];
+    let bundle = root.join("1/tile/entries/001");
+    std::fs::copy(root.join("1/tile/entries/000"), &bundle).unwrap();
+    refused(root, &verify, 8, &["event 256 does not match"]);
+    std::fs::remove_file(&bundle).unwrap();
+    refused(root, &verify, 3, &["MM-3504", "tile/entries/001"]);
+    std::os::unix::fs::symlink(&bundle, &bundle).unwrap();
+    refused(root, &verify, 5, &["MM-3506", "tile/entries/001"]);
+}

@@ -1,0 +1,367 @@
+//! Reads, writes and lists objects in Amazon S3 and compatible servers.
+//!
+//! Requests set no ACL, so objects are as private as their bucket. Keys must not need percent-encoding. A redirect can
+//! change the region, but cannot name a host.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use http::{Method, Response};
+use mintmark_identity::pem;
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::http::client::HttpError;
+use mintmark_runtime::http::web::{ConnectionPool, Retries, WebClient, WebError};
+use parking_lot::Mutex;
+use rustls_pki_types::CertificateDer;
+
+use super::client::{Service, check_status, error_code_and_message};
+use super::names::consists_of;
+use super::signing::UnsignedRequest;
+use super::{AwsClient, Region, xml};
+use crate::{CloudError, Endpoint, Environment};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// S3 expects clients to retry its occasional server errors. All of our requests are idempotent.
+const RETRIES: Retries = Retries {
+    attempts: 3,
+    within: TIMEOUT,
+};
+const CONFLICT_PAUSE: Duration = Duration::from_millis(250);
+const DEFAULT_REGION: &str = "us-east-1";
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum S3Error {
+    #[error("S3 returned HTTP 404")]
+    NoSuchKey,
+    #[error("the object already exists")]
+    Exists,
+    #[error("the response is too large")]
+    TooLarge,
+    #[error("the server does not implement this request (HTTP 501)")]
+    NotImplemented,
+    #[error(transparent)]
+    Cloud(#[from] CloudError),
+}
+
+/// A bucket and the server that hosts it.
+#[derive(Debug, Clone)]
+pub struct S3Location {
+    bucket: String,
+    /// `None` for AWS.
+    server: Option<Endpoint>,
+    /// Not a [`Region`], because other servers use names such as `auto`.
+    region: String,
+}
+
+impl S3Location {
+    /// Takes missing settings from the environment. An explicit endpoint is the only way to select `http://`.
+    ///
+    /// # Errors
+    /// A description of the invalid setting.
+    pub fn new(
+        bucket: &str,
+        endpoint: Option<&str>,
+        region: Option<&str>,
+        environment: &Environment,
+    ) -> Result<Self, String> {
+        let variable = |names: [&str; 2]| names.iter().find_map(|name| environment.get(name));
+        let endpoint = endpoint.or(variable(["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]));
+        let server = endpoint.map(Endpoint::metadata).transpose();
+        let region = region
+            .or(variable(["AWS_REGION", "AWS_DEFAULT_REGION"]))
+            .unwrap_or(DEFAULT_REGION);
+        if !is_region_name(region) {
+            return Err(format!("{region:?} is not a region name"));
+        }
+        Ok(Self {
+            bucket: bucket.to_owned(),
+            server: server.map_err(|problem| format!("the S3 endpoint {problem}"))?,
+            region: region.to_owned(),
+        })
+    }
+
+    /// Returns the bucket's base URL. Other servers rarely have a DNS name for each bucket, and AWS's wildcard
+    /// certificate does not cover names with dots, so both get the bucket in the path.
+    fn endpoint(&self) -> Result<Endpoint, String> {
+        let Self { bucket, region, .. } = self;
+        if let Some(server) = &self.server {
+            return Endpoint::metadata(&format!("{server}/{bucket}"));
+        }
+        let Some(region) = Region::parse(region) else {
+            return Err(format!(
+                "{region:?} is not an AWS region; set an endpoint to use another S3 server"
+            ));
+        };
+        let host = region.host_of("s3");
+        let is_label = consists_of(
+            bucket,
+            3..=63,
+            |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'),
+        );
+        Endpoint::api(&match is_label {
+            true => format!("https://{bucket}.{host}"),
+            false => format!("https://{host}/{bucket}"),
+        })
+    }
+}
+
+fn is_region_name(text: &str) -> bool {
+    consists_of(text, 1..=64, |byte| {
+        byte.is_ascii_alphanumeric() || b"-_".contains(byte)
+    })
+}
+
+#[derive(Debug)]
+pub struct S3Bucket {
+    client: AwsClient,
+    web: WebClient,
+    connections: ConnectionPool,
+    location: Mutex<S3Location>,
+    ca_file: Option<PathBuf>,
+}
+
+impl S3Bucket {
+    #[must_use]
+    pub fn new(
+        client: AwsClient,
+        location: S3Location,
+        ca_file: Option<PathBuf>,
+        response_bytes_max: usize,
+    ) -> Self {
+        Self {
+            web: WebClient {
+                host: client.http.host().clone(),
+                timeout: TIMEOUT,
+                response_bytes_max,
+            },
+            client,
+            connections: ConnectionPool::default(),
+            location: Mutex::new(location),
+            ca_file,
+        }
+    }
+
+    /// # Errors
+    /// [`S3Error::NoSuchKey`] if the bucket exists but the object does not.
+    pub async fn get(&self, key: &str) -> Result<Bytes, S3Error> {
+        self.call(Method::GET, key, &[], Bytes::new()).await
+    }
+
+    /// # Errors
+    /// [`S3Error::Exists`] if `only_if_absent` is set and the object exists.
+    pub async fn put(
+        &self,
+        key: &str,
+        content: Bytes,
+        only_if_absent: bool,
+    ) -> Result<(), S3Error> {
+        // Buckets with Object Lock reject uploads without a checksum.
+        let checksum = BASE64.encode(digest(&SHA256, &content));
+        let mut headers = vec![
+            ("content-type", "application/octet-stream"),
+            ("x-amz-sdk-checksum-algorithm", "SHA256"),
+            ("x-amz-checksum-sha256", checksum.as_str()),
+        ];
+        if only_if_absent {
+            headers.push(("if-none-match", "*"));
+        }
+        self.call(Method::PUT, key, &headers, content)
+            .await
+            .map(drop)
+    }
+
+    /// Returns the first names of objects and directories directly under `prefix`, which is empty or ends with a slash.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, S3Error> {
+        let encoded = prefix.replace('/', "%2F");
+        let query = format!("?delimiter=%2F&list-type=2&max-keys={limit}&prefix={encoded}");
+        Ok(parse_listing(&self.get(&query).await?, prefix)?)
+    }
+
+    async fn call(
+        &self,
+        method: Method,
+        target: &str,
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<Bytes, S3Error> {
+        let mut attempts = 1..RETRIES.attempts;
+        let response = loop {
+            let location = self.location.lock().clone();
+            let response = Box::pin(self.send(&location, &method, target, headers, &body)).await?;
+            match other_region(&response, &location.region) {
+                _ if attempts.next().is_none() => break response,
+                Some(region) => self.location.lock().region = region,
+                // Another conditional write of this key was in progress, and may have failed.
+                None if response.status() == 409 => tokio::time::sleep(CONFLICT_PAUSE).await,
+                None => break response,
+            }
+        };
+        match response.status().as_u16() {
+            404 if is_missing_key(response.body()) => return Err(S3Error::NoSuchKey),
+            412 => return Err(S3Error::Exists),
+            501 => return Err(S3Error::NotImplemented),
+            _ => {}
+        }
+        let result = check_status(Service::S3, response);
+        if matches!(result, Err(CloudError::Credentials(_))) {
+            self.client.own.invalidate().await;
+        }
+        Ok(result?)
+    }
+
+    async fn send(
+        &self,
+        location: &S3Location,
+        method: &Method,
+        target: &str,
+        headers: &[(&str, &str)],
+        body: &Bytes,
+    ) -> Result<Response<Bytes>, S3Error> {
+        let endpoint = location.endpoint().map_err(CloudError::Unavailable)?;
+        let credentials = self.client.own_credentials().await?;
+        let request = UnsignedRequest {
+            method,
+            endpoint: &endpoint,
+            target,
+            service: "s3",
+            region: &location.region,
+            headers,
+            body,
+        };
+        let request = request.sign(&credentials, self.web.host.clock.now())?;
+        let request = endpoint.resolve(request.body(body.clone()))?;
+        let request = self.web.request(&endpoint.0, request).roots(self.roots()?);
+        match request
+            .retries(RETRIES)
+            .pool(&self.connections)
+            .send()
+            .await
+        {
+            Ok(response) => Ok(response),
+            Err(WebError::Http(HttpError::TooLong { .. })) => Err(S3Error::TooLarge),
+            Err(error) => Err(CloudError::Unavailable(describe_with_causes(&error)).into()),
+        }
+    }
+
+    /// Reads the file for each request, so that a new CA takes effect without a restart.
+    fn roots(&self) -> Result<Option<Vec<CertificateDer<'static>>>, CloudError> {
+        let Some(path) = &self.ca_file else {
+            return Ok(None);
+        };
+        let text = self.client.http.read_credential_file(path)?;
+        let roots = pem::parse_certificates(text.as_bytes()).map(Some);
+        roots.map_err(|error| {
+            CloudError::Unavailable(format!("cannot use {}: {error}", path.display()))
+        })
+    }
+}
+
+/// Returns the bucket's region if the request failed because it was meant for another one.
+fn other_region(response: &Response<Bytes>, used: &str) -> Option<String> {
+    let region = response
+        .headers()
+        .get("x-amz-bucket-region")?
+        .to_str()
+        .ok()?;
+    let is_misdirected = matches!(response.status().as_u16(), 301 | 307 | 400);
+    (is_misdirected && region != used && is_region_name(region)).then(|| region.to_owned())
+}
+
+/// A missing bucket and a misconfigured proxy also return 404, and must not look like lost objects.
+fn is_missing_key(body: &[u8]) -> bool {
+    body.is_empty() || error_code_and_message(body).is_some_and(|(code, _)| code == "NoSuchKey")
+}
+
+pub(super) fn parse_listing(body: &[u8], prefix: &str) -> Result<Vec<String>, CloudError> {
+    let document = xml::parse("S3", body)?;
+    let mut names = BTreeSet::new();
+    for item in document.root_element().children() {
+        let key = xml::text(item, &["Key"]).or_else(|| xml::text(item, &["Prefix"]));
+        if let Some(name) = key.and_then(|key| key.strip_prefix(prefix)) {
+            names.insert(name.trim_end_matches('/').to_owned());
+        }
+    }
+    Ok(names.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+    use crate::aws::Credentials;
+
+    #[test]
+    fn the_bucket_is_in_the_host_name_only_where_dns_and_tls_allow_it() {
+        for (bucket, server, region, url) in [
+            (
+                "logs",
+                None,
+                None,
+                "https://logs.s3.us-east-1.amazonaws.com",
+            ),
+            (
+                "a.b",
+                None,
+                Some("cn-north-1"),
+                "https://s3.cn-north-1.amazonaws.com.cn/a.b",
+            ),
+            (
+                "logs",
+                Some("http://store.example:9000/"),
+                Some("auto"),
+                "http://store.example:9000/logs",
+            ),
+        ] {
+            let location = S3Location::new(bucket, server, region, &Environment::default());
+            assert_eq!(location.unwrap().endpoint().unwrap().to_string(), url);
+        }
+        assert!(
+            S3Location::new("logs", None, Some("x.example/"), &Environment::default()).is_err()
+        );
+    }
+
+    #[test]
+    fn signatures_match_the_examples_in_the_s3_api_reference() {
+        let secret = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
+        let credentials = Credentials::new("AKIAIOSFODNN7EXAMPLE", secret, None, None, "test");
+        let endpoint = &Endpoint::api("https://examplebucket.s3.amazonaws.com").unwrap();
+        for (target, headers, signature) in [
+            (
+                "test.txt",
+                &[("range", "bytes=0-9")][..],
+                "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41",
+            ),
+            (
+                "?max-keys=2&prefix=J",
+                &[][..],
+                "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7",
+            ),
+        ] {
+            let request = UnsignedRequest {
+                method: &Method::GET,
+                endpoint,
+                target,
+                service: "s3",
+                region: DEFAULT_REGION,
+                headers,
+                body: b"",
+            };
+            let signed = request
+                .sign(&credentials, "2013-05-24T00:00:00Z".parse().unwrap())
+                .unwrap();
+            let header = signed.headers_ref().unwrap()["authorization"]
+                .to_str()
+                .unwrap();
+            assert!(header.ends_with(signature), "{header}");
+        }
+    }
+}
