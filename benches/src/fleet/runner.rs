@@ -11,7 +11,7 @@ use super::agents::Fleet;
 use super::report::{Report, Row};
 use super::scenario::{
     ban, compromise, console, delay, growth, idle, large_agent, leader_failure, new_entry,
-    overload, reconnect, renewal, rotation, scale_out, shared_entries, soak,
+    overload, reconnect, renewal, rotation, scale_out, shared_entries, soak, window,
 };
 use super::settings::{Scenario, Settings};
 use crate::cluster::Cluster;
@@ -39,6 +39,7 @@ pub fn run(binary: &Path, settings: &Settings, limit: Duration, report: &mut Rep
             Scenario::Overload => overload::run(binary, settings, report).boxed_local(),
             Scenario::ScaleOut => scale_out::run(binary, settings, report).boxed_local(),
             Scenario::Soak => soak::run(binary, settings, report).boxed_local(),
+            Scenario::Window => window::run(binary, settings, report).boxed_local(),
             Scenario::Growth => growth::run(binary, settings, report).boxed_local(),
             _ => continue,
         };

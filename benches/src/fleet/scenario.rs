@@ -16,3 +16,4 @@ pub mod rotation;
 pub mod scale_out;
 pub mod shared_entries;
 pub mod soak;
+pub mod window;

@@ -40,6 +40,8 @@ pub enum Scenario {
     Soak,
     /// Check that work counters grow no faster than the load, and stand still when idle
     Growth,
+    /// Disk, memory, start-up, backup and join costs after two and ten windows of an archived audit log
+    Window,
 }
 
 impl Scenario {
@@ -132,6 +134,12 @@ pub struct Settings {
     /// Audit events that soak creates first, to fill the servers' bounded caches
     #[arg(long, default_value_t = 100_000)]
     pub soak_warm_up_events: usize,
+    /// How long the servers keep audit events in window, which runs eleven times as long
+    #[arg(long, default_value_t = 15)]
+    pub window_seconds: u64,
+    /// SVIDs per second in window
+    #[arg(long, default_value_t = 700.0)]
+    pub window_rate: f64,
 }
 
 impl Settings {

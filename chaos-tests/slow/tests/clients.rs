@@ -27,7 +27,7 @@ mod keycloak;
 mod mcp;
 mod openbao;
 mod sign_in;
-mod transparency;
+pub(crate) mod transparency;
 
 /// The identity provider in the guide for operators.
 pub const OIDC_PROVIDER: &str = "oidc-provider@9.16.1";

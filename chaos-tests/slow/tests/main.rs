@@ -3,6 +3,7 @@
 //! `.ci/kubernetes` runs `kube_apiserver`, and `.ci/full` runs the others.
 
 mod advice;
+mod archive;
 mod aws;
 mod browser;
 mod clients;

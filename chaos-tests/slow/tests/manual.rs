@@ -42,6 +42,11 @@ fn the_audit_log_is_searched_verified_and_witnessed() {
 }
 
 #[test]
+fn the_audit_log_is_archived_and_released() {
+    run_script("audit-archive", &[]);
+}
+
+#[test]
 fn access_is_granted_reviewed_and_reported() {
     run_script("governance", &[]);
 }

@@ -10,7 +10,9 @@
     reason = "tests"
 )]
 
+mod archive;
 mod every_command;
+mod every_event;
 mod mixed_fleet;
 
 use std::path::Path;

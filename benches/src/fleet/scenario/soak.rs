@@ -122,12 +122,18 @@ async fn least_memory(cluster: &Cluster, span: Duration) -> f64 {
     least.iter().sum()
 }
 
-async fn short_lifetimes(cluster: &Cluster) -> Result<String> {
+/// Generates a backup key. Call it before the cluster has servers.
+pub(super) async fn backup_recipient(cluster: &Cluster) -> Result<String> {
     let key = cluster.directory().join("backup.key").display().to_string();
     let output = cluster.command(&["backup", "keygen", &key]).await?;
     let mut words = output.split(|letter: char| !letter.is_ascii_alphanumeric());
     let recipient = words.find(|word| word.starts_with("age1"));
     let recipient = recipient.context("keygen printed no public key")?;
+    Ok(recipient.to_owned())
+}
+
+async fn short_lifetimes(cluster: &Cluster) -> Result<String> {
+    let recipient = backup_recipient(cluster).await?;
     Ok(format!(
         r#"[ttl]
 ca = "60s"

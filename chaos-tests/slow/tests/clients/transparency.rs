@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use chaos_tests::counterparts::is_isolated;
 use chaos_tests::real_processes::binary::target_directory;
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::free_address;
@@ -24,11 +25,15 @@ const TOOLCHAIN: &str = "go1.27.3+auto";
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The foreign program, built.
-struct Torchwood(PathBuf);
+pub struct Torchwood(PathBuf);
 
 impl Torchwood {
-    fn build() -> Self {
+    /// Call this before `counterparts::isolated`, inside which Go cannot download modules.
+    pub fn build() -> Self {
         let program = target_directory().join("torchwood");
+        if is_isolated() {
+            return Self(program);
+        }
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/tlog");
         let mut go = Command::new("go");
         go.args(["build", "-o"]).arg(&program).arg(".");
@@ -43,7 +48,7 @@ impl Torchwood {
     }
 
     /// What it prints of something that is right.
-    fn accepts(&self, arguments: &[&str]) -> u64 {
+    pub fn accepts(&self, arguments: &[&str]) -> u64 {
         let output = self.run(arguments);
         assert!(
             output.status.success(),

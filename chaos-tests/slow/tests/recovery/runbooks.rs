@@ -13,6 +13,8 @@
     reason = "tests"
 )]
 
+mod full_disks;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

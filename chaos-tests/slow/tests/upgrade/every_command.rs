@@ -28,10 +28,10 @@ const NEW: &str = "server-1";
 const OLD: &str = "server-2";
 
 /// Protobuf messages by their full name.
-struct Schema(BTreeMap<String, DescriptorProto>);
+pub(super) struct Schema(BTreeMap<String, DescriptorProto>);
 
 impl Schema {
-    fn load() -> Self {
+    pub(super) fn load() -> Self {
         let mut schema = Self(BTreeMap::new());
         for file in FileDescriptorSet::decode(descriptors::MINTMARK)
             .unwrap()
@@ -51,7 +51,7 @@ impl Schema {
     }
 
     /// Encodes the message once for each of its fields, nested ones included, with only that field set.
-    fn single_fields(&self, message: &str) -> Vec<(String, Vec<u8>)> {
+    pub(super) fn single_fields(&self, message: &str) -> Vec<(String, Vec<u8>)> {
         let mut all = Vec::new();
         for field in &self.0[message].field {
             let (name, tag) = (field.name(), u32::try_from(field.number()).unwrap());
@@ -80,7 +80,7 @@ impl Schema {
     }
 
     /// Returns the variants of each command, by the command's name.
-    fn commands(&self) -> BTreeMap<&'static str, Vec<(String, Body)>> {
+    pub(super) fn commands(&self) -> BTreeMap<&'static str, Vec<(String, Body)>> {
         let mut commands = BTreeMap::<_, Vec<_>>::new();
         for (path, encoded) in self.single_fields(".mintmark.raft.v1.Command") {
             if let Some(body) = Command::decode(&*encoded).unwrap().body {
@@ -202,6 +202,9 @@ fn every_command_is_sent_beside_release_0_4_and_then_rolled_back() {
     assert!(!kept_out.contains("revoke_join_token"), "{kept_out:?}");
     let deadline = "replace_authorities.deadline_seconds";
     assert!(kept_out.contains(deadline), "{kept_out:?}");
+    for path in ["record_audit_archive", "release_audit_events"] {
+        assert!(kept_out.contains(path), "{path}: {kept_out:?}");
+    }
 }
 
 #[test]
