@@ -19,8 +19,10 @@ externalServersUser: ""
 servers:
   # Number of servers: 1, 3 or 5. Servers join and leave automatically when this changes.
   count: 1
-  # Size and class of each server's volume, which holds its state and its keys.
-  storage: 10Gi
+  # Size and class of each server's volume, which holds its state, its keys and the audit log. If the size is empty, a new
+  # release gets 80Gi, which lasts over a year with 1,000 agents, and an upgrade keeps the current size. Set the current size if
+  # Helm only renders the chart, as with Argo CD: Kubernetes rejects a change.
+  storage: ""
   storageClass: ""
   # Name of a Secret whose `kek` key holds the key-encryption key, so that a copy of a volume is useless without the Secret. If
   # empty, each server stores its key-encryption key on its volume. Choose before you install: a server keeps its initial choice.
@@ -135,6 +137,16 @@ backupRecipients: []
 # Name of a PersistentVolumeClaim for backups. With more than one server, it must be writable from all nodes (ReadWriteMany).
 # If empty, backups are stored on the same volume as the data that they protect.
 backupClaim: ""
+
+# Archives the audit log, so that servers can release old events. See docs/guides/audit-archive.md.
+auditArchive:
+  # s3://BUCKET/PREFIX. Credentials come from the servers' cloud workload identity, or from `serverEnv`.
+  url: ""
+  region: ""
+  # URL of an S3-compatible service other than AWS.
+  endpoint: ""
+  # Instead of `url`: the name of a PersistentVolumeClaim. With more than one server, it must be ReadWriteMany.
+  claim: ""
 
 # Creates monitors, alerts and a dashboard for the Prometheus operator and Grafana. Prometheus may select only objects with
 # certain labels, such as `release: prometheus`.

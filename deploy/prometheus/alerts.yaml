@@ -157,7 +157,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The audit log will fill the disk of {{ $labels.instance }} within two weeks"
-          description: "A server with a full disk stops. `mintmark doctor` shows how much space to add, and whether a retention period would be enough."
+          description: "A server with a full disk stops. `mintmark doctor` shows how much space to add, or how to keep fewer events on it."
+
+      # The archive is too slow if it lacks more than the last hour's events.
+      - alert: MintmarkAuditArchiveFailing
+        expr: >-
+          mintmark_audit_archive_healthy == 0
+          or mintmark_audit_archive_pending_events > mintmark_audit_leaves - mintmark_audit_leaves offset 1h
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The audit archive is failing or behind on {{ $labels.instance }}"
+          description: >-
+            Issuance continues, but old events stay on the servers.
+            {{ with printf "(mintmark_audit_disk_full_timestamp_seconds{instance=%q} > 0) - time()" $labels.instance | query -}}
+            The disk will be full in {{ . | first | value | humanizeDuration }}. {{ end -}}
+            Run `mintmark doctor` for the cause.
 
       # A new sink has ten minutes to catch up on existing events.
       - alert: MintmarkAuditSinkBehind

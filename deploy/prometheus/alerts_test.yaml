@@ -175,8 +175,36 @@ tests:
           - exp_labels: {severity: warning, instance: ca1}
             exp_annotations:
               summary: The audit log will fill the disk of ca1 within two weeks
-              description: "A server with a full disk stops. `mintmark doctor` shows how much space to add, and whether a retention period would be enough."
+              description: "A server with a full disk stops. `mintmark doctor` shows how much space to add, or how to keep fewer events on it."
       - {eval_time: 45m, alertname: MintmarkAuditLogFillsDisk}
+
+  - name: a failing archive is reported with the time left, and so is a slow one, but not a brief outage
+    interval: 1m
+    input_series:
+      - {series: 'mintmark_audit_archive_healthy{instance="ca1"}', values: '0x30 1x60'}
+      - {series: 'mintmark_audit_disk_full_timestamp_seconds{instance="ca1"}', values: '865200x30 0x60'}
+      - {series: 'mintmark_audit_archive_healthy{instance="ca2"}', values: '1x10 0x10 1x70'}
+      - {series: 'mintmark_audit_leaves{instance="ca2"}', values: '9000+100x90'}
+      - {series: 'mintmark_audit_archive_pending_events{instance="ca2"}', values: '100x90'}
+      - {series: 'mintmark_audit_leaves{instance="ca3"}', values: '9000+100x90'}
+      - {series: 'mintmark_audit_archive_pending_events{instance="ca3"}', values: '3000+50x90'}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: MintmarkAuditArchiveFailing}
+      - eval_time: 20m
+        alertname: MintmarkAuditArchiveFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: ca1}
+            exp_annotations:
+              summary: The audit archive is failing or behind on ca1
+              description: "Issuance continues, but old events stay on the servers. The disk will be full in 10d 0h 0m 0s. Run `mintmark doctor` for the cause."
+      - {eval_time: 70m, alertname: MintmarkAuditArchiveFailing}
+      - eval_time: 80m
+        alertname: MintmarkAuditArchiveFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: ca3}
+            exp_annotations:
+              summary: The audit archive is failing or behind on ca3
+              description: "Issuance continues, but old events stay on the servers. Run `mintmark doctor` for the cause."
 
   - name: a copy of the audit log that stands still is reported, and one that is complete or catches up is not
     interval: 1m

@@ -31,6 +31,12 @@ on journalctl -u mintmark-server | grep 'HTTPS_PROXY is not an http'
 # The server's keys belong to a user that exists only while it runs.
 [ "$(on stat -c %U /var/lib/mintmark/keys)" != root ]
 
+# The unit can write to an archive directory that is set up as the guide describes.
+on sh -c 'echo "$0" >>/etc/mintmark/server.toml' 'audit.archive.url = "file:///var/lib/mintmark-archive"'
+on timeout 120 sh -ec "$(sed -n '/^### Directories/,/^## /s/^    //p' docs/guides/audit-archive.md)"
+answers on sh -c 'mintmark doctor | grep -E "ok +audit-archive"'
+[ "$(on stat -c %u:%a /var/lib/mintmark-archive/cluster)" = 880:600 ]
+
 on dpkg -r mintmark
 if on systemctl is-active mintmark-server; then exit 1; fi
 on test -d /var/lib/mintmark/data

@@ -22,7 +22,10 @@ HUB = [*THREE, "--set", "servers.kubeconfigsSecret=clusters,servers.allowExec=tr
 CONNECTED = [*BASE, "--set", "clusterName=east,externalServers={ca.example.org:8081,[fd00::1]:8081},podIdentityPrefix=/clusters/east"]
 PROXY = [*BASE, "--set", "serverEnv[0].name=HTTPS_PROXY,serverEnv[0].valueFrom.secretKeyRef.name=proxy,serverEnv[0].valueFrom.secretKeyRef.key=url",
          "--set", "agentEnv[0].name=NO_PROXY,agentEnv[0].value=.corp.example.org"]
-STEPS = {"a proxy": PROXY, "servers for other clusters": HUB, "external servers": CONNECTED, "a cloud user": [*CONNECTED, "--set", "externalServersUser=ca"],
+BUCKET = [*BASE, "--set", "auditArchive.url=s3://audit/ca,auditArchive.region=eu-west-1,auditArchive.endpoint=https://s3.example.org"]
+ARCHIVE_CLAIM = [*THREE, "--set", "auditArchive.claim=audit"]
+STEPS = {"an archive in a bucket": BUCKET, "an archive on a volume": ARCHIVE_CLAIM,
+         "a proxy": PROXY, "servers for other clusters": HUB, "external servers": CONNECTED, "a cloud user": [*CONNECTED, "--set", "externalServersUser=ca"],
          "external servers, and no agents": [*CONNECTED, "--set", "agents=false,podCertificates.enabled=true,monitoring=true"],
          "one server": BASE, "three servers": THREE, "three servers that others approved": MORE, "no agents": [*MORE, "--set", "agents=false"], "a key in a Secret": [*BASE, *KEK],
          "without volumes for pods": [*BASE, "--set", "csiDriver="], "production": PRODUCTION, "cert-manager": CERT_MANAGER, "a key service": KEY_SERVICE,
@@ -65,7 +68,7 @@ class Chart(unittest.TestCase):
         wrong = {"trustDomain": "Example.org", "image": "", "servers.count": "0", "servers.size": "3", "servers.kekSecret": "A b", "trustDomainKey": "x",
                  "csiDriver": "a/b", "kubeletDir": "var", "serverPodSpec.hostPID": "true", "backupRecipients[0]": "x",
                  "externalServers[0]": "https://ca:8081", "externalServersUser": "ca", "podIdentityPrefix": "east/",
-                 "serverEnv[0].name": "POD_NAME", "agentEnv[0].value": "x"}
+                 "serverEnv[0].name": "POD_NAME", "agentEnv[0].value": "x", "auditArchive.url": "file:///tmp", "auditArchive.region": "eu-west-1"}
         for name, value in wrong.items():
             with self.subTest(name), self.assertRaisesRegex(AssertionError, re.split(r"[.[]", name)[0]):
                 helm("template", "m", CHART, *MORE, "--set", f"{name}={value}")
@@ -158,13 +161,49 @@ class Chart(unittest.TestCase):
         with self.assertRaisesRegex(AssertionError, "--scope /ns"):
             helm("template", "m", CHART, *CONNECTED, "--set", "istio=sidecar")
 
+    def test_servers_archive_to_a_bucket_or_a_shared_volume(self):
+        bucket = {"url": "s3://audit/ca", "region": "eu-west-1", "endpoint": "https://s3.example.org"}
+        rendered = helm("template", "m", CHART, *ARCHIVE_CLAIM)
+        self.assertIn("claimName: audit", rendered)
+        directory = {"url": "file://" + re.search(r"name: archive, mountPath: (\S+)}", rendered)[1]}
+        sink = ["--set-string", 'servers.config=[[audit.file]]\npath = "/var/lib/mintmark/audit.jsonl"']
+        for values, expected in ((BUCKET, bucket), (ARCHIVE_CLAIM, directory)):
+            text = configurations(*values, *sink)["m-server-0.toml"]
+            self.assertEqual(tomllib.loads(text)["audit"]["archive"], expected)
+            with Site() as site:
+                (site.folder / "server.toml").write_text(text)
+                run(MINTMARK, "config", "check", site.folder / "server.toml")
+        with self.assertRaisesRegex(AssertionError, "not both"):
+            helm("template", "m", CHART, *BUCKET, "--set", "auditArchive.claim=audit")
+
+    def test_the_notes_say_how_long_a_volume_lasts_and_the_default_lasts_a_year(self):
+        forecast = (DEPLOY.parent / "lib/events/src/forecast.rs").read_text()
+        daily = int(re.search(r"DAILY_BYTES_PER_1000_AGENTS: u64 = (\w+)", forecast)[1])
+
+        def days(*values):
+            return int(re.search(r"in about (\d+) days", helm("install", "m", CHART, "--dry-run=client", *BASE, *values))[1])
+
+        # `doctor` warns 60 days in advance.
+        self.assertGreater(days(), 365 + 60)
+        for size, length in (("512Mi", 2**29), ("10Gi", 10 * 2**30), ("1Ti", 2**40)):
+            self.assertEqual(days("--set", f"servers.storage={size}"), length // daily)
+
+    def test_an_upgrade_keeps_the_size_of_the_volumes(self):
+        existing = "spec: {volumeClaimTemplates: [{metadata: {name: data}, spec: {resources: {requests: {storage: 10Gi}}}}]}"
+        with Site() as site:
+            # `lookup` needs a cluster, which kubernetes/cases/upgrade.sh has.
+            chart = shutil.copytree(CHART, site.folder / "chart")
+            file = chart / "templates/_pods.tpl"
+            file.write_text(re.sub(r'lookup "apps/v1" "StatefulSet" [^)]*\)', f'fromYaml "{existing}"', file.read_text()))
+            self.assertIn("{storage: 10Gi}", helm("template", "m", chart, *BASE, "--is-upgrade"))
+
     def test_agents_take_more_lines(self):
         values = ["--set-string", 'agentConfig=sds.default_all_bundles_name = "all"', "--set", "brokers[0].spiffeId=spiffe://a/b,brokers[0].workloads={/ns}"]
         self.assertEqual(tomllib.loads(configurations(*BASE, *values)["agent.toml"])["sds"], {"default_all_bundles_name": "all"})
 
     def test_an_upgrade_that_reuses_values_needs_none_of_the_newer_ones(self):
         # With --reuse-values, Helm ignores the defaults of the new chart.
-        newer = ("externalServers", "externalServersUser", "podIdentityPrefix", "agentConfig", "istio", "istioDnsNames", "kubeconfigsSecret", "allowExec", "loadBalancer")
+        newer = ("auditArchive", "externalServers", "externalServersUser", "podIdentityPrefix", "agentConfig", "istio", "istioDnsNames", "kubeconfigsSecret", "allowExec", "loadBalancer")
         values = [*PRODUCTION, "--api-versions", "spire.spiffe.io/v1alpha1/ClusterSPIFFEID"]
         with Site() as site:
             chart = shutil.copytree(CHART, site.folder / "chart")

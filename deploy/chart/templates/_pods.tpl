@@ -6,7 +6,24 @@
 {{- end }}
 {{- end }}
 
-{{- /* The servers' upstream CA and backup settings. */ -}}
+{{- /* The size of a server's volume. A StatefulSet's volume template is immutable, so an existing one takes precedence over the default. */ -}}
+{{- define "mintmark.storage" -}}
+{{- $size := .Values.servers.storage }}
+{{- if not $size }}
+{{- range ((lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mintmark.server" .)).spec).volumeClaimTemplates }}
+{{- if eq .metadata.name "data" }}{{ $size = .spec.resources.requests.storage }}{{ end }}
+{{- end }}
+{{- end }}
+{{- $size | default "80Gi" }}
+{{- end }}
+
+{{- /* The days until the audit log of 1,000 agents, at 170 MB a day, fills a volume of the given size. */ -}}
+{{- define "mintmark.storageDays" -}}
+{{- $unit := get (dict "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776) (regexFind "[A-Za-z]+$" .) }}
+{{- div (mul (regexFind "^[0-9]+" . | atoi) $unit) 170000000 }}
+{{- end }}
+
+{{- /* The servers' upstream CA, backup and archive settings. */ -}}
 {{- define "mintmark.serverVolumesConfig" -}}
 {{- if .Values.upstreamSecret }}
 upstream.disk.certificate = "/run/credentials/upstream/tls.crt"
@@ -23,6 +40,19 @@ upstream.cert_manager.roots = "/run/credentials/upstream/ca.crt"
 {{- with .Values.backupRecipients }}
 backup.dir = "/var/{{ if $.Values.backupClaim }}backups/mintmark{{ else }}lib/mintmark/backups{{ end }}"
 backup.recipients = {{ toJson . }}
+{{- end }}
+{{- with .Values.auditArchive }}
+{{- if and .url .claim }}{{ fail "set either auditArchive.url or auditArchive.claim, not both" }}{{ end }}
+{{- if and (or .region .endpoint) (not .url) }}{{ fail "auditArchive.region and auditArchive.endpoint require auditArchive.url" }}{{ end }}
+{{- if or .url .claim }}
+audit.archive.url = {{ .url | default "file:///var/lib/mintmark-archive" | toJson }}
+{{- end }}
+{{- with .region }}
+audit.archive.region = {{ toJson . }}
+{{- end }}
+{{- with .endpoint }}
+audit.archive.endpoint = {{ toJson . }}
+{{- end }}
 {{- end }}
 {{- end }}
 
@@ -42,6 +72,9 @@ backup.recipients = {{ toJson . }}
 {{- end }}
 {{- if and .Values.backupRecipients .Values.backupClaim }}
 - {name: backups, mountPath: /var/backups/mintmark}
+{{- end }}
+{{- if (.Values.auditArchive).claim }}
+- {name: archive, mountPath: /var/lib/mintmark-archive}
 {{- end }}
 {{- end }}
 
@@ -69,5 +102,9 @@ backup.recipients = {{ toJson . }}
 {{- if and .Values.backupRecipients .Values.backupClaim }}
 - name: backups
   persistentVolumeClaim: {claimName: {{ .Values.backupClaim }}}
+{{- end }}
+{{- with (.Values.auditArchive).claim }}
+- name: archive
+  persistentVolumeClaim: {claimName: {{ . }}}
 {{- end }}
 {{- end }}

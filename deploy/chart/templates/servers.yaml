@@ -197,5 +197,5 @@ spec:
         {{- with .Values.servers.storageClass }}
         storageClassName: {{ . }}
         {{- end }}
-        resources: {requests: {storage: {{ .Values.servers.storage }}}}
+        resources: {requests: {storage: {{ include "mintmark.storage" . }}}}
 {{- end }}

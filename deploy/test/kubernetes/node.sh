@@ -126,7 +126,7 @@ apiVersion: v1
 kind: PersistentVolume
 metadata: {name: volume-$volume}
 spec:
-  capacity: {storage: 10Gi}
+  capacity: {storage: 80Gi}
   accessModes: [ReadWriteOnce]
   local: {path: $folder/volume-$volume}
   nodeAffinity:
