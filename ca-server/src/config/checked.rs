@@ -9,9 +9,9 @@ use std::time::Duration;
 
 pub use ca_server_api::SignInSettings;
 pub use ca_server_api::cluster::settings::check_issuer;
+use mintmark_archive::ArchiveConfig;
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_attestation::server_pod::ServerPodVerifier;
-use mintmark_archive::ArchiveConfig;
 use mintmark_audit::web::ServedTiles;
 use mintmark_backup::schedule::BackupConfig;
 use mintmark_consensus::RaftTiming;

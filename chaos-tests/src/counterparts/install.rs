@@ -83,7 +83,8 @@ fn from_conda_forge(package: &str, version: &str, program: &str) -> PathBuf {
         ]);
         install.arg("-p").arg(&prefix);
         let status = install.arg(format!("{package}={version}")).status();
-        let status = status.expect("micromamba is missing: it installs a counterpart for this test");
+        let status =
+            status.expect("micromamba is missing: it installs a counterpart for this test");
         assert!(status.success(), "{install:?} ended with {status}");
     }
     program
