@@ -91,7 +91,6 @@ mod tests {
             "mintmark-attestation",
             "mintmark-audit",
             "mintmark-backup",
-            "mintmark-cloud",
             "mintmark-consensus",
             "mintmark-daemon-commands",
             "mintmark-federation",

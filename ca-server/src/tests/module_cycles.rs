@@ -9,7 +9,8 @@ type Imports = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the product code of a file or directory, without comments.
 fn product_code(path: &Path) -> String {
-    if path.file_stem().unwrap() == "tests" {
+    let name = path.file_stem().unwrap().to_string_lossy();
+    if name == "tests" || name.ends_with("_tests") {
         return String::new();
     }
     if path.is_dir() {
