@@ -78,10 +78,9 @@ pub fn window_fits(growth: &AuditGrowth, free_bytes: u64, window: Duration) -> b
 /// Returns true if a server's report shows that events stay on its disk after they leave the window.
 #[must_use]
 pub fn is_release_stalled(growth: &AuditGrowth, archive: &AuditArchiveHealth) -> bool {
-    let is_failing = !archive.problem.is_empty()
-        || !archive.damaged.is_empty()
-        || archive.archived < growth.archive_due;
-    (is_failing && !archive.drop_unarchived)
+    !archive.problem.is_empty()
+        || (!archive.damaged.is_empty() && !archive.drop_unarchived)
+        || archive.archived < growth.archive_due
         || !archive.release_blocked_by.is_empty()
         || archive.released < growth.release_due
 }
@@ -133,8 +132,11 @@ mod tests {
             time_left(&health, None)
         };
         assert_eq!(left(|_| {}), None);
-        assert_eq!(left(|a| (a.archived, a.drop_unarchived) = (0, true)), None);
         let filling = Some(20 * DAY);
+        assert_eq!(
+            left(|a| (a.archived, a.drop_unarchived) = (0, true)),
+            filling
+        );
         assert_eq!(left(|a| a.keep_local_seconds = 0), filling);
         assert_eq!(left(|a| a.keep_local_seconds += DAY_SECONDS), filling);
         assert_eq!(left(|a| a.keep_local_seconds = u64::MAX), filling);

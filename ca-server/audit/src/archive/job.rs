@@ -11,7 +11,6 @@ use mintmark_identity::entropy::draw_u64;
 use mintmark_runtime::Host;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_state::keeps_for_a_time;
-use tokio::time::Instant;
 
 use super::progress::UploadProgress;
 use super::release::ReleasePlan;
@@ -20,8 +19,6 @@ use crate::AuditLog;
 use crate::retention::CHECK_INTERVAL;
 
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-/// A drop makes all earlier events unavailable, so the archive must have failed for this many intervals in a row.
-const INTERVALS_BEFORE_DROP: u32 = 10;
 
 pub(super) struct ArchiveJob {
     host: Host,
@@ -32,7 +29,6 @@ pub(super) struct ArchiveJob {
     probed: Option<u64>,
     /// The first event that this server cannot read from the archive. The leader treats it like a sink's position.
     first_needed: Arc<AtomicU64>,
-    failing_since: Option<Instant>,
 }
 
 impl ArchiveJob {
@@ -48,7 +44,6 @@ impl ArchiveJob {
             progress: None,
             probed: None,
             first_needed,
-            failing_since: None,
         }
     }
 
@@ -102,9 +97,8 @@ impl ArchiveJob {
         outcome
     }
 
-    /// After all archived events have been dropped, the archive can be removed from the configuration.
     fn needs_archive(&self, round: &Round) -> bool {
-        self.audit.archive.store.is_some() || round.storage.archived > round.storage.dropped
+        self.audit.archive.store.is_some() || !round.storage.parts.is_empty()
     }
 
     /// Returns true if a recent failure calls for another look at the store.
@@ -116,12 +110,10 @@ impl ArchiveJob {
     }
 
     pub(super) async fn follow(&mut self, round: &Round) -> Result<(), RoundError> {
-        self.failing_since = None;
         self.audit.archive.status.lock().release_blocked_by.clear();
         let outcome = self.probe(round).await;
         // The position would also hold back erasure and drops, which need no archive.
-        let first_needed = match round.settings.drop_unarchived || keeps_for_a_time(&round.settings)
-        {
+        let first_needed = match !self.needs_archive(round) || keeps_for_a_time(&round.settings) {
             true => u64::MAX,
             false => self.probed.unwrap_or(0),
         };
@@ -134,7 +126,7 @@ impl ArchiveJob {
 
     async fn probe(&mut self, round: &Round) -> Result<(), RoundError> {
         let is_current = !self.take_doubt() && self.probed == Some(round.storage.archived);
-        if is_current || round.storage.parts.is_empty() || !self.needs_archive(round) {
+        if is_current || round.storage.parts.is_empty() {
             return Ok(());
         }
         self.probed = None;
@@ -149,24 +141,19 @@ impl ArchiveJob {
 
     async fn lead(&mut self, round: &mut Round) -> Result<bool, RoundError> {
         self.first_needed.store(u64::MAX, Ordering::Relaxed);
+        if round.should_abandon_archive() {
+            round.abandon_archive().await?;
+        }
         let mut plan = round.plan_release().await?;
-        let has_store = self.audit.archive.store.is_some();
-        let patience = self.audit.archive.interval * INTERVALS_BEFORE_DROP;
-        let has_given_up = !has_store
-            || self
-                .failing_since
-                .is_some_and(|since| since.elapsed() >= patience);
-        let may_drop = round.settings.drop_unarchived && has_given_up;
         let released = round.storage.released;
 
         let outcome = match self.needs_archive(round) {
-            true => Box::pin(self.archive(round, plan.as_mut(), may_drop)).await,
+            true => Box::pin(self.archive(round, plan.as_mut())).await,
             false => Ok(false),
         };
-        let is_unusable = !has_store || matches!(outcome, Err(RoundError::Archive(_)));
-        self.failing_since = is_unusable.then(|| self.failing_since.unwrap_or_else(Instant::now));
+        let is_unusable = matches!(outcome, Err(RoundError::Archive(_)));
         match &mut plan {
-            Some(plan) if is_unusable && may_drop => round.drop_events(plan).await?,
+            Some(plan) if !self.needs_archive(round) => round.drop_events(plan).await?,
             Some(plan) if is_unusable => plan.limit(0, "the leader cannot use the archive"),
             _ => {}
         }
@@ -182,7 +169,6 @@ impl ArchiveJob {
         &mut self,
         round: &mut Round,
         plan: Option<&mut ReleasePlan>,
-        may_drop: bool,
     ) -> Result<bool, RoundError> {
         let is_idle = !self.take_doubt()
             && plan
@@ -205,7 +191,7 @@ impl ArchiveJob {
             return Err(RoundError::Interrupted("the state is outdated".to_owned()));
         }
         round.check_archiving_is_allowed()?;
-        let mut is_changed = round.claim(may_drop).await?;
+        let mut is_changed = round.claim().await?;
         if let Some(progress) = &self.progress {
             is_changed |= !progress.matches_store(round).await?;
         }

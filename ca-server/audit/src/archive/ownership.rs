@@ -1,13 +1,14 @@
 //! Checks that the store contains this cluster's archive before anything is written to it or concluded from it.
 //!
 //! An unmounted volume and a mistyped URL look like an empty archive. Once events are archived, an empty store is
-//! therefore an outage, and a new archive starts there only if the settings allow it.
+//! therefore an outage, however long it lasts. Only the operator can abandon an archive.
 
 use mintmark_archive::layout::{CLUSTER, DESCRIPTION, LogDescription, join};
 use mintmark_proto::mintmark::raft::v1::RecordAuditArchive;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_state::{FORMAT_AUDIT_ARCHIVE, State, keeps_for_a_time};
 
+use super::health::other_reports;
 use super::round::{Round, RoundError};
 
 impl Round {
@@ -26,11 +27,13 @@ impl Round {
     }
 
     /// Marks the store as this cluster's and this epoch's. Returns true if the log's directory is new.
-    pub(super) async fn claim(&mut self, may_drop: bool) -> Result<bool, RoundError> {
+    pub(super) async fn claim(&self) -> Result<bool, RoundError> {
         let store = self.store()?;
         if !self.has_marker().await? {
             if self.is_archive_gone().await? {
-                self.restart(may_drop).await?;
+                return Err(
+                    self.no_archive("if the archive has moved, copy all of its objects there")
+                );
             }
             store.create(CLUSTER, self.marker().into()).await?;
             // Another cluster may have been faster.
@@ -88,22 +91,30 @@ impl Round {
         }
     }
 
-    /// Records that nothing is archived. This precedes the first write, after which the store no longer looks empty.
-    async fn restart(&mut self, may_drop: bool) -> Result<(), RoundError> {
-        if !may_drop && self.storage.released > self.storage.dropped {
-            return Err(self.no_archive("if the archive has moved, copy all of its objects there"));
-        }
-        if !may_drop && self.settings.keep_local_seconds != 0 {
-            return Err(self.no_archive("to start a new archive there, run `mintmark cluster settings --audit-keep-local forever`"));
-        }
+    /// Returns true if the operator has removed the archive from every server, and allows drops without a window.
+    pub(super) fn should_abandon_archive(&self) -> bool {
+        let members = self.consensus.watch_status().borrow().members.len();
+        let reports =
+            other_reports(&self.consensus).chain(self.audit.archive_health(&self.consensus));
+        !self.storage.parts.is_empty()
+            && self.settings.drop_unarchived
+            && self.settings.keep_local_seconds == 0
+            && reports
+                .map(|report| report.url.is_empty())
+                .eq(std::iter::repeat_n(true, members))
+    }
+
+    pub(super) async fn abandon_archive(&mut self) -> Result<(), RoundError> {
         let record = RecordAuditArchive {
             log: self.log.clone(),
             restart: true,
             ..RecordAuditArchive::default()
         };
         self.propose(Body::RecordAuditArchive(record)).await?;
-        self.parts.clone_from(&self.storage.parts);
-        tracing::warn!("the audit archive is empty; starting a new one");
+        tracing::warn!(
+            first_available = self.storage.dropped,
+            "abandoned the audit archive"
+        );
         Ok(())
     }
 

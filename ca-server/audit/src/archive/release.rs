@@ -148,11 +148,9 @@ impl Round {
         Ok(found.pop_first())
     }
 
-    /// Releases events without consulting the archive, which the operator has allowed.
+    /// Releases events of a cluster that has no archive, which the operator has allowed.
     pub(super) async fn drop_events(&mut self, plan: &mut ReleasePlan) -> Result<(), RoundError> {
-        if self.audit.archive.store.is_none()
-            && other_reports(&self.consensus).any(|other| !other.url.is_empty())
-        {
+        if other_reports(&self.consensus).any(|other| !other.url.is_empty()) {
             plan.limit(0, "other servers have [audit.archive] in their configuration, but the leader does not");
         }
         // A witness that is left behind could never get a consistency proof again.

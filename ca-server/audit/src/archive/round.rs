@@ -24,7 +24,7 @@ const HASH_WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RoundError {
-    /// The archive is unusable. Only this error can lead to dropped events.
+    /// The archive is unusable.
     #[error("{0}")]
     Archive(String),
     #[error("cannot read this server's audit log: {0}")]
@@ -91,7 +91,7 @@ impl Round {
                 settings: state.settings()?.clone(),
                 storage: state.audit_storage().clone(),
                 released: state.released_prefix().clone(),
-                parts: state.next_archive_parts(false),
+                parts: state.next_archive_parts(),
                 latest: state.latest_checkpoint()?.clone(),
                 uploaded: Mutex::default(),
             }))

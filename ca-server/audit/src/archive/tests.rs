@@ -126,48 +126,50 @@ async fn a_lost_object_blocks_release_until_the_operator_accepts_the_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn events_are_dropped_only_after_a_lasting_outage() {
+async fn an_archive_that_is_down_empty_or_not_configured_never_causes_a_drop() {
     let mut site = Site::released().await;
-    let store = site.store.clone();
+    let (store, empty) = (site.store.clone(), MemoryStore::default());
     site.set(|settings| settings.drop_unarchived = true).await;
     store.set_down(true);
     site.fill_tile().await;
-    assert_eq!(site.run(9).await.released, 256);
-    assert_eq!(site.run(3).await.dropped, 512);
+    for broken in [Some(&store), Some(&empty), None] {
+        site.restart_job(broken);
+        let health = site.run(12).await;
+        assert_eq!((health.dropped, health.released), (0, 256));
+        assert!(!health.problem.is_empty() && empty.paths().is_empty());
+        assert_eq!(site.follow().await, 0);
+    }
     store.set_down(false);
-    site.assert_settles(&store).await;
+    site.restart_job(Some(&store));
+    let health = site.assert_settles(&store).await;
+    assert_eq!((health.dropped, health.released), (0, 512));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_without_the_archive_releases_nothing_unless_it_may_drop() {
-    let mut site = Site::released().await;
-    site.restart_job(None);
-    site.fill_tile().await;
-    let health = site.run(3).await;
-    assert!(
-        health.problem.contains("[audit.archive]") && health.released == 256,
-        "{health:?}"
-    );
-    site.set(|settings| settings.drop_unarchived = true).await;
-    let health = site.run(2).await;
-    assert_eq!((health.dropped, &*health.problem), (512, ""));
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_empty_store_becomes_the_archive_only_if_nothing_is_lost_or_the_operator_agrees() {
-    let mut site = Site::start().await;
+async fn an_empty_store_is_an_outage_even_if_nothing_was_released() {
+    let (mut site, empty) = (Site::start().await, MemoryStore::default());
     site.run(1).await;
-    let (second, third) = (MemoryStore::default(), MemoryStore::default());
-    site.restart_job(Some(&second));
-    site.assert_settles(&second).await;
-    site.set(|settings| settings.keep_local_seconds = 1).await;
-    site.run(2).await;
+    site.restart_job(Some(&empty));
+    assert!(site.run(1).await.problem.contains("mount"));
+    assert!(empty.paths().is_empty());
+}
 
-    site.restart_job(Some(&third));
-    assert!(site.run(12).await.problem.contains("has moved"));
-    assert!(third.paths().is_empty());
-    site.set(|settings| settings.drop_unarchived = true).await;
-    assert_eq!(site.assert_settles(&third).await.dropped, 256);
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_archive_allows_drops_and_a_new_archive() {
+    let (mut site, empty) = (Site::released().await, MemoryStore::default());
+    site.set(|all| (all.keep_local_seconds, all.drop_unarchived) = (0, true))
+        .await;
+    site.restart_job(Some(&empty));
+    assert_eq!(site.run(12).await.dropped, 0);
+    site.restart_job(None);
+    let health = site.run(1).await;
+    assert_eq!((health.dropped, &*health.problem), (256, ""));
+
+    site.set(|settings| settings.keep_local_seconds = 1).await;
+    site.fill_tile().await;
+    assert_eq!(site.run(3).await.dropped, 512);
+    site.restart_job(Some(&empty));
+    site.assert_settles(&empty).await;
 }
 
 #[tokio::test(start_paused = true)]

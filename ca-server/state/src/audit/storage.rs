@@ -1,8 +1,9 @@
 //! Records which audit events are archived, and which the servers no longer keep.
 //!
-//! An event is released only if it is archived, or if the settings allow dropping it, and every drop is audited. The
-//! released prefix is proven to belong to the tree, so it authenticates the archive and lets a new server continue the
-//! tree. The state has neither the times of events nor the progress of sinks, so the proposer checks those.
+//! While the cluster has an archive, only archived events are released. Without one, the settings can allow drops, which
+//! are audited. The released prefix is proven to belong to the tree, so it authenticates the archive and lets a new
+//! server continue the tree. The state has neither the times of events nor the progress of sinks, so the proposer checks
+//! those.
 
 mod commands;
 
@@ -89,22 +90,19 @@ impl State {
         body: &RecordAuditArchive,
     ) -> Decision<CommandResult> {
         self.check_archive_record(body)?;
-        let parts = self.next_archive_parts(body.restart);
+        if body.restart {
+            return self.abandon_archive(context, body);
+        }
+        let parts = self.next_archive_parts();
         let record = &mut self.storage.record;
-        let starts_part = body.restart || parts != record.parts;
+        let starts_part = parts != record.parts;
         record.parts = parts;
         record.erased_end = record.erased_end.max(body.erased_end);
         record.svid_ttl_max_ms = record.svid_ttl_max_ms.max(body.svid_ttl_max_ms);
         if starts_part || body.size > record.archived {
             record.archived_at_ms = context.now.unix_millis();
         }
-        record.archived = match body.restart {
-            true => record.released,
-            false => record.archived.max(body.size),
-        };
-        if body.restart && record.dropped < record.released {
-            self.drop_released_events(context);
-        }
+        record.archived = record.archived.max(body.size);
         if starts_part {
             self.append_archive_event(context, body, "started".to_owned());
         }
@@ -112,6 +110,29 @@ impl State {
             let reason = format!("damaged objects: {}", self.storage.record.damaged.len());
             self.append_archive_event(context, body, reason);
         }
+        context.emit(Event::AuditStorageChanged);
+        Ok(CommandResult::default())
+    }
+
+    /// A window must not be set, so that a standing permission to drop old events never discards an archive.
+    fn abandon_archive(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &RecordAuditArchive,
+    ) -> Decision<CommandResult> {
+        let settings = self.require_settings()?;
+        if !settings.drop_unarchived || settings.keep_local_seconds != 0 {
+            let detail = "the settings no longer allow abandoning the archive";
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
+        }
+        let record = &mut self.storage.record;
+        record.parts.clear();
+        record.damaged.clear();
+        record.archived = record.released;
+        if record.dropped < record.released {
+            self.drop_released_events(context);
+        }
+        self.append_archive_event(context, body, "abandoned".to_owned());
         context.emit(Event::AuditStorageChanged);
         Ok(CommandResult::default())
     }
@@ -132,9 +153,6 @@ impl State {
         }
         if keeps_for_a_time(settings) {
             return Err(CommandRefusal::archive_with_retention());
-        }
-        if body.restart && record.dropped < record.released && !settings.drop_unarchived {
-            return Err(CommandRefusal::events_not_archived(record.released));
         }
         if body.size > record.archived {
             self.check_checkpoint_covers(body.size)?;
@@ -188,8 +206,12 @@ impl State {
             return Err(CommandRefusal::invalid("only whole tiles can be released"));
         }
         let is_intact = record.damaged.iter().all(|object| object.accepted);
-        let is_archived = is_intact && size <= record.archived;
-        if !is_archived && !settings.drop_unarchived {
+        let is_allowed = match size <= record.archived {
+            true => is_intact || settings.drop_unarchived,
+            // A drop makes all earlier events unavailable, including archived ones.
+            false => record.parts.is_empty() && settings.drop_unarchived,
+        };
+        if !is_allowed {
             return Err(CommandRefusal::events_not_archived(size));
         }
         self.check_checkpoint_covers(size)
@@ -256,15 +278,12 @@ impl State {
 
     /// Returns the archive's parts after the next `RecordAuditArchive`. The last one belongs to the current epoch.
     #[must_use]
-    pub fn next_archive_parts(&self, restart: bool) -> Vec<ArchivePart> {
+    pub fn next_archive_parts(&self) -> Vec<ArchivePart> {
         let (log, first) = (
             self.audit_log_name().to_owned(),
             self.storage.record.released,
         );
         let mut parts = self.storage.record.parts.clone();
-        if restart {
-            parts.clear();
-        }
         if parts.last().is_none_or(|last| last.log != log) {
             parts.push(ArchivePart { log, first });
         }

@@ -173,6 +173,7 @@ fn a_release_needs_a_server_a_window_a_checkpoint_and_a_proof() {
     );
     cluster.accept(local_actor(), set(|it| it.drop_unarchived = true));
     cluster.refuse(server_actor(1), release(&cluster, 512), Refusal::Conflict);
+    let mut cluster = self::cluster();
     cluster.accept(local_actor(), window(true));
     grow(&mut cluster, 800);
     cluster.refuse(server_actor(1), release(&cluster, 768), Refusal::Invalid);
@@ -210,19 +211,20 @@ fn without_an_archive_events_are_dropped_only_by_explicit_choice() {
 }
 
 #[test]
-fn replacing_an_archive_that_has_released_events_is_an_audited_drop() {
-    let mut cluster = archived(SIZE);
-    let restart = archive(&cluster, |it| it.restart = true);
-    let mut unreleased = cluster.clone();
-    unreleased.accept(server_actor(1), restart.clone());
-    assert_eq!(boundaries(&unreleased), [0; 3]);
-
+fn archived_events_are_dropped_only_by_abandoning_the_archive() {
+    let mut cluster = archived(300);
+    let abandon = archive(&cluster, |it| it.restart = true);
     cluster.accept(server_actor(1), release(&cluster, 256));
-    cluster.refuse(server_actor(1), restart.clone(), Refusal::Conflict);
-    cluster.accept(local_actor(), window(true));
-    let applied = cluster.accept(server_actor(1), restart);
+    for settings in [window(false), window(true), set(|_| ())] {
+        cluster.accept(local_actor(), settings);
+        cluster.refuse(server_actor(1), abandon.clone(), Refusal::Stale);
+        cluster.refuse(server_actor(1), release(&cluster, 512), Refusal::Conflict);
+    }
+    cluster.accept(local_actor(), set(|it| it.drop_unarchived = true));
+    let applied = cluster.accept(server_actor(1), abandon);
     assert_eq!(events(&applied)[0], "audit.drop 256");
     assert_eq!(boundaries(&cluster), [256; 3]);
+    cluster.accept(local_actor(), set(|it| it.keep_denials_seconds = 86_400));
 }
 
 #[test]

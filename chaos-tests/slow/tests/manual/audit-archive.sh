@@ -24,9 +24,11 @@ follow guides/audit-archive 'Verify the archive'
 mv archive lost
 mint 1
 eventually 'found "audit-archive.*unusable.*the disk of"'
-section guides/audit-archive 'Drop old events'
+sed -i '/^ *\[audit.archive\]/,$d' "$MINTMARK_DIR/server.toml"
+restart_server
+section guides/audit-archive 'Abandon an archive'
 step
-eventually 'found "info +audit-archive.*verified"'
+eventually 'found "info +audit-archive.*no archive"'
 step
-eventually 'found "ok +audit-archive"'
-query '.first_available == 256' audit verify
+follow guides/audit-archive 'Drop old events'
+eventually "query '.first_available == 256' audit verify"

@@ -124,7 +124,7 @@ fn denial(action: &str) -> Body {
     })
 }
 
-/// Archives a log, releases its first tile and drops the second.
+/// Drops the first tile of a log, and then archives and releases the second.
 fn release_and_drop(cluster: &mut TestCluster) {
     let settings = Some(state::Settings {
         keep_local_seconds: 86_400,
@@ -152,7 +152,7 @@ fn release_and_drop(cluster: &mut TestCluster) {
             }),
             Body::RecordAuditArchive(RecordAuditArchive {
                 log: cluster.state.audit_log_name().to_owned(),
-                size: 256,
+                size,
                 damaged: vec!["1/tile/0/000".to_owned()],
                 ..RecordAuditArchive::default()
             }),
@@ -163,7 +163,9 @@ fn release_and_drop(cluster: &mut TestCluster) {
                 consistency_proof: Vec::new(),
             }),
         ] {
-            cluster.accept(server_actor(1), body);
+            if size > 256 || !matches!(body, Body::RecordAuditArchive(_)) {
+                cluster.accept(server_actor(1), body);
+            }
         }
     }
 }

@@ -67,24 +67,13 @@ pub(super) fn finding(status: &Status) -> Option<Finding> {
         true => Severity::Critical,
         false => Severity::Warning,
     };
-    let why = match reports(status).any(|one| may_drop(one.archive)) {
-        true => {
-            "--audit-drop-unarchived is set: unless a server or sink needs them, all events older than the window will be dropped"
-        }
-        false => {
-            "issuance continues, but old events stay on the servers until their disks are full"
-        }
-    };
+    let why = "issuance continues, but old events stay on the servers until their disks are full";
     let what: Vec<String> = faults.into_iter().map(|one| one.what).chain(disk).collect();
     Some(
         Finding::new("audit-archive", severity, what.join("; "))
             .with_reason(why)
             .fix(fix),
     )
-}
-
-fn may_drop(archive: &AuditArchiveHealth) -> bool {
-    archive.drop_unarchived && archive.keep_local_seconds != 0
 }
 
 fn differing_urls(status: &Status) -> Option<Fault> {
@@ -120,7 +109,7 @@ fn failure(status: &Status) -> Option<Fault> {
             archive.problem
         ),
         fix: "correct the reported cause, and the servers resume automatically. If the archive is permanently lost, \
-              the last resort is to drop its events",
+              the last resort is to abandon it",
     })
 }
 
@@ -198,7 +187,7 @@ fn progress(leader: Option<&AuditArchiveHealth>) -> Finding {
     let (url, first) = (&archive.url, archive.dropped);
     if url.is_empty() {
         let mut what = format!("there is no archive, and the log starts at event {first}");
-        if may_drop(archive) {
+        if archive.drop_unarchived && archive.keep_local_seconds != 0 {
             let window = DurationText(Duration::from_secs(archive.keep_local_seconds));
             what.push_str(&format!("; events older than {window} are dropped"));
         }
@@ -215,11 +204,11 @@ fn progress(leader: Option<&AuditArchiveHealth>) -> Finding {
         "{count} of {} events were written to {url} and verified, most recently at {at}",
         archive.size
     );
-    if !may_drop(archive) {
+    if !archive.drop_unarchived {
         return Finding::ok("audit-archive", what);
     }
     info(what)
-        .with_reason("--audit-drop-unarchived is set, so a long outage of the archive would drop all events older than the window")
+        .with_reason("--audit-drop-unarchived is set, so servers release events even if their archived copy is damaged")
         .fix("mintmark cluster settings --audit-drop-unarchived false")
 }
 
