@@ -40,7 +40,7 @@ pub struct FixedBackoff;
 impl LoadShedder for FixedBackoff {
     fn shed(&self, _count: usize) -> Overloaded {
         let retry_after = Duration::from_secs(1);
-        Overloaded { retry_after }
+        Overloaded::new(retry_after)
     }
 }
 

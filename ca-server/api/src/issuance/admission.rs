@@ -32,8 +32,10 @@ const URGENT_RATE: Rate = Rate {
     burst: 1_000,
     per_second: 10,
 };
-/// Retry hint while the disk is full.
-const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
+const DISK_FULL: Overloaded = Overloaded {
+    cause: "the server's disk is full (see `mintmark help runbooks/full-disk`)",
+    retry_after: Duration::from_secs(5),
+};
 
 /// Admission control of one server. Clones share it.
 #[derive(Debug, Clone)]
@@ -50,7 +52,7 @@ impl LoadShedder for Admission {
     fn shed(&self, count: usize) -> Overloaded {
         self.metrics.count_limit_hit(RequestLimit::QueueWait);
         let retry_after = self.queue.retry_hint(count, draw_u64(&*self.entropy));
-        Overloaded { retry_after }
+        Overloaded::new(retry_after)
     }
 }
 
@@ -74,7 +76,7 @@ impl Admission {
         }
     }
 
-    /// Sheds every request while set, which leaves the rest of the disk for the commands that shrink the audit log.
+    /// Sheds all issuance while set, which leaves the rest of the disk for the commands that shrink the audit log.
     pub fn set_disk_full(&self, is_full: bool) {
         self.is_disk_full.store(is_full, Ordering::Relaxed);
     }
@@ -109,7 +111,7 @@ impl Admission {
         self.admit(priority, &key, ENROLMENT_COST).await
     }
 
-    /// Admits an attestation, a resumption, a token exchange or a request for a signed statement.
+    /// Admits an attestation, a resumption or a token exchange.
     ///
     /// # Errors
     /// Fails if the request is shed.
@@ -127,6 +129,19 @@ impl Admission {
             .await
     }
 
+    /// Admits a request for a signed statement, even on a full disk: a server with more room needs one to join.
+    ///
+    /// # Errors
+    /// Fails if the request is shed.
+    pub async fn admit_statement(&self, caller: &Caller) -> Result<WorkSlot, Overloaded> {
+        let key = caller.rate_limit_key();
+        let admitted = self
+            .queue
+            .admit(Priority::Unauthenticated, &key, ENROLMENT_COST)
+            .await;
+        admitted.map_err(|_| self.shed(ENROLMENT_COST))
+    }
+
     fn claim_urgency(&self, key: &str, cost: usize) -> Priority {
         match self.urgent_claims.try_acquire(key, cost) {
             Ok(()) => Priority::Urgent,
@@ -141,8 +156,7 @@ impl Admission {
         cost: usize,
     ) -> Result<WorkSlot, Overloaded> {
         if self.is_disk_full.load(Ordering::Relaxed) {
-            let retry_after = DISK_FULL_RETRY;
-            return Err(Overloaded { retry_after });
+            return Err(DISK_FULL);
         }
         let admitted = self.queue.admit(priority, key, cost).await;
         admitted.map_err(|_| self.shed(cost))
@@ -160,7 +174,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nothing_is_admitted_while_the_disk_is_full() {
+    async fn no_issuance_is_admitted_while_the_disk_is_full() {
         let entropy = Arc::new(SeededEntropy::new(1));
         let admission = Admission::new(Duration::from_secs(1), entropy, Metrics::default());
         let agent = SpiffeId::parse("spiffe://example.org/agent").unwrap();

@@ -379,8 +379,10 @@ impl ApiError {
                 reason: reason.into(),
             }));
         }
-        if let Self::RateLimited { wait } | Self::Overloaded(Overloaded { retry_after: wait }) =
-            self
+        if let Self::RateLimited { wait }
+        | Self::Overloaded(Overloaded {
+            retry_after: wait, ..
+        }) = self
         {
             let retry_delay = prost_types::Duration::try_from(*wait).ok();
             details.push(to_any(&RetryInfo { retry_delay }));

@@ -134,7 +134,7 @@ impl RequestGuard {
         }
         let (key, limiter) = (caller.rate_limit_address(), &self.limiters.statements);
         self.limited(RequestLimit::Statements, limiter.check(&key))?;
-        let slot = self.admission.admit_enrolment(caller).await?;
+        let slot = self.admission.admit_statement(caller).await?;
         // Acquire the token only now, so that requests dropped by load shedding do not count against the limit.
         self.limited(RequestLimit::Statements, limiter.try_acquire(&key, 1))?;
         Ok(Some(slot))

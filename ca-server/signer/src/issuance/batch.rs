@@ -55,9 +55,18 @@ const QUEUE_MAX: usize = 4096;
 
 /// The request was shed. Nothing was issued or logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the server is overloaded; retry in {} ms", .retry_after.as_millis())]
+#[error("{cause}; retry in {} ms", .retry_after.as_millis())]
 pub struct Overloaded {
+    pub cause: &'static str,
     pub retry_after: Duration,
+}
+
+impl Overloaded {
+    #[must_use]
+    pub const fn new(retry_after: Duration) -> Self {
+        let cause = "the server is overloaded";
+        Self { cause, retry_after }
+    }
 }
 
 /// The server's admission control, which determines how long callers should back off under overload.

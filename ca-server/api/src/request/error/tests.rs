@@ -223,7 +223,7 @@ fn what_lacks_a_role_or_a_sign_in_has_a_code_of_its_own() {
 fn failures_after_an_intent_was_prepared_keep_their_codes() {
     let codes = |error: IssueError| ApiError::from(error).error_and_grpc_codes();
     let retry_after = Duration::from_secs(1);
-    let shed = || IssueError::from(CommitError::Overloaded(Overloaded { retry_after }));
+    let shed = || IssueError::from(CommitError::Overloaded(Overloaded::new(retry_after)));
     assert!(matches!(ApiError::from(shed()), ApiError::Overloaded(_)));
     assert_eq!(
         codes(shed()),

@@ -193,6 +193,17 @@ async fn an_expiring_renewal_overtakes_earlier_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_server_with_a_full_disk_signs_statements_and_says_why_it_does_not_issue() {
+    let fixture = TestServer::issuing(false).await;
+    let guard = &fixture.guard;
+    let caller = Caller::anonymous("192.0.2.1".to_owned());
+    guard.admission.set_disk_full(true);
+    assert!(guard.admit_statement(&caller).await.is_ok());
+    let error = guard.admit_attempt(&caller).await.err().unwrap();
+    assert!(error.to_string().contains("disk is full"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_address_gets_statements_for_a_whole_fleet() {
     let fixture = TestServer::issuing(false).await;
     let guard = &fixture.guard;
