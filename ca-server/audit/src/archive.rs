@@ -26,6 +26,7 @@ use mintmark_runtime::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_state::DAMAGED_OBJECTS_MAX;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use self::job::ArchiveJob;
 pub use self::metrics::ArchiveMetrics;
@@ -39,6 +40,7 @@ pub struct Archive {
     url: Arc<str>,
     interval: Duration,
     status: Arc<Mutex<ArchiveStatus>>,
+    read_failed: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +61,7 @@ impl Archive {
             store: Some(Arc::new(CountingStore::new(store))),
             url: url.into(),
             interval,
-            status: Arc::default(),
+            ..Self::default()
         }
     }
 
@@ -83,6 +85,7 @@ impl Archive {
     pub fn report(&self, error: &ArchiveError) {
         let mut status = self.status.lock();
         status.has_failed_read = true;
+        self.read_failed.notify_one();
         if status.suspects.len() < DAMAGED_OBJECTS_MAX {
             status
                 .suspects

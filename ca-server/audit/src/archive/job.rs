@@ -1,24 +1,27 @@
 //! The job that runs on every server. The leader archives and releases, and followers check that they can read.
 //!
 //! While the log is idle, archived and undamaged, and no release is due, the job sends no request to the store.
+//! Only a leader with a window then keeps a timer, because events age without any change to the state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mintmark_consensus::Consensus;
+use mintmark_consensus::{Consensus, RaftRole};
 use mintmark_identity::entropy::draw_u64;
 use mintmark_runtime::Host;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_state::keeps_for_a_time;
 
 use super::progress::UploadProgress;
-use super::release::ReleasePlan;
+use super::release::{ReleasePlan, STEPS_PER_WINDOW};
 use super::round::{Round, RoundError};
 use crate::AuditLog;
 use crate::retention::CHECK_INTERVAL;
 
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+/// Shorter than the hour after which `doctor` reports a late release.
+const AGE_CHECK_INTERVAL_MAX: Duration = Duration::from_mins(30);
 
 pub(super) struct ArchiveJob {
     host: Host,
@@ -54,8 +57,11 @@ impl ArchiveJob {
             .as_ref()
             .map_or(CHECK_INTERVAL, |_| archive.interval);
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, interval);
+        let mut status = self.consensus.watch_status();
         loop {
-            let pause = match self.run_round().await {
+            status.mark_unchanged();
+            let outcome = self.run_round().await;
+            let pause = match &outcome {
                 Ok(true) => continue,
                 Ok(false) => {
                     backoff.reset();
@@ -70,7 +76,35 @@ impl ArchiveJob {
                 }
             };
             tokio::time::sleep(pause).await;
+            if outcome.is_ok() {
+                tokio::select! {
+                    biased;
+                    _ = status.changed() => {}
+                    () = self.audit.archive.read_failed.notified() => {}
+                    () = self.wait_until_due() => {}
+                }
+            }
         }
+    }
+
+    /// Waits until another round is needed although neither the state nor the leader has changed.
+    async fn wait_until_due(&self) {
+        let health = self
+            .audit
+            .archive_health(&self.consensus)
+            .unwrap_or_default();
+        let is_behind = self
+            .progress
+            .as_ref()
+            .is_some_and(|progress| !progress.covers(health.size));
+        if is_behind || !health.damaged.is_empty() || !health.release_blocked_by.is_empty() {
+            return;
+        }
+        let step = Duration::from_secs(health.keep_local_seconds) / STEPS_PER_WINDOW;
+        if step.is_zero() || self.consensus.role() != RaftRole::Leader {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(step.min(AGE_CHECK_INTERVAL_MAX)).await;
     }
 
     /// Returns true if more work is waiting.

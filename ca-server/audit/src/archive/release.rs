@@ -15,7 +15,7 @@ use super::health::other_reports;
 use super::round::{Round, RoundError, full_tiles, round_down_to_tile};
 
 /// Each release costs every server a checkpoint of its state, so the window moves in steps.
-const STEPS_PER_WINDOW: u32 = 16;
+pub(super) const STEPS_PER_WINDOW: u32 = 16;
 /// Bounds the time for which verification delays the archiving of new events.
 const VERIFIED_EVENTS_MAX: u64 = 2048 * TILE_WIDTH;
 

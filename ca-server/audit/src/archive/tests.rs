@@ -5,7 +5,9 @@ mod site;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use mintmark_archive::ArchiveError;
 use mintmark_archive::layout::checkpoint_path;
 use mintmark_archive::testing::MemoryStore;
 use mintmark_proto::mintmark::raft::v1::command::Body;
@@ -32,6 +34,38 @@ async fn a_new_leader_continues_an_interrupted_round_in_a_write_once_store() {
     }
     store.set_down(false);
     assert_eq!(site.assert_settles(&store).await.released, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_job_wakes_only_for_new_events_failed_reads_and_the_window() {
+    let mut site = Site::start().await;
+    site.run(3).await;
+    let mut job = Box::pin(site.new_job().run());
+    let mut polls_within = async |seconds| {
+        let mut polls = 0_u32;
+        let counted = std::future::poll_fn(|context| {
+            polls += 1;
+            job.as_mut().poll(context)
+        });
+        let _ = tokio::time::timeout(Duration::from_secs(seconds), counted).await;
+        polls
+    };
+    polls_within(5).await;
+    assert_eq!(polls_within(30).await, 2, "the timeout's start and end");
+
+    site.store.remove(BUNDLE);
+    let path = BUNDLE.to_owned();
+    site.audit.archive.report(&ArchiveError::Missing { path });
+    polls_within(3).await;
+    assert!(site.store.paths().contains(&BUNDLE.to_owned()));
+
+    site.set(|settings| settings.keep_local_seconds = 60).await;
+    site.sign_checkpoint().await;
+    polls_within(5).await;
+    let health = site.run(0).await;
+    assert_eq!((health.archived, health.released), (health.size, 0));
+    polls_within(30).await;
+    assert_eq!(site.run(0).await.released, 256);
 }
 
 #[tokio::test(start_paused = true)]

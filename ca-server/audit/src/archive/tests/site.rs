@@ -92,8 +92,7 @@ impl Site {
         let archive = store
             .map(|store| Archive::new(Arc::new(store.clone()), "s3://logs".to_owned(), INTERVAL));
         self.audit.archive = archive.unwrap_or_default();
-        self.audit.delivery_progress = DeliveryProgress::default();
-        self.job = ArchiveJob::new(&self.host, self.server.consensus.clone(), &self.audit);
+        self.job = self.new_job();
     }
 
     pub async fn propose(&self, body: Body) {
@@ -140,7 +139,12 @@ impl Site {
         }
     }
 
-    async fn sign_checkpoint(&self) {
+    pub fn new_job(&mut self) -> ArchiveJob {
+        self.audit.delivery_progress = DeliveryProgress::default();
+        ArchiveJob::new(&self.host, self.server.consensus.clone(), &self.audit)
+    }
+
+    pub async fn sign_checkpoint(&self) {
         let head = self.audit.leaves.head();
         if self.server.consensus.read(|state| {
             state
