@@ -472,11 +472,9 @@ impl<S: ReplicatedState> Consensus<S> {
         leaves.read(range.start, range.end, bytes_max).await
     }
 
-    /// Watches the first audit leaf that this member has not released. It trails the state's boundary by a checkpoint,
-    /// and does not decrease after a crash.
-    #[must_use]
-    pub fn watch_first_local_leaf(&self) -> watch::Receiver<u64> {
-        self.0.machine.leaves().watch_first_local()
+    #[cfg(test)]
+    pub(super) fn first_local_leaf(&self) -> u64 {
+        self.0.machine.leaves().first_local()
     }
 
     /// Keeps the local audit leaves on disk until the result is dropped, even if the cluster releases them.

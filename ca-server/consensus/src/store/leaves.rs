@@ -25,7 +25,7 @@ use mintmark_tlog::leaf_hash;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use thiserror::Error;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 pub use self::hold::LeafHold;
 use super::database::{ChecksummedDatabase, CommitMode, NamedTable, PageVerification};
@@ -94,8 +94,6 @@ struct Shared {
     /// Serializes flushes, so that leaves are written in order.
     writing: tokio::sync::Mutex<()>,
     is_compact: AtomicBool,
-    /// Publishes [`LeafRanges::first_local`].
-    first_local: watch::Sender<u64>,
     deletion_due: Notify,
     /// Held while released leaves are deleted, which can delay a flush for seconds.
     deleting: tokio::sync::Mutex<()>,
@@ -135,7 +133,6 @@ impl LeafStore {
             }),
             writing: tokio::sync::Mutex::new(()),
             is_compact: AtomicBool::new(false),
-            first_local: watch::Sender::new(0),
             deletion_due: Notify::new(),
             deleting: tokio::sync::Mutex::new(()),
         })))

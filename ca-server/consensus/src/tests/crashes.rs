@@ -538,17 +538,16 @@ async fn a_crash_at_any_operation_of_a_release_keeps_the_leaves_that_the_state_e
         let acknowledged = member.live(&disk, &names).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let is_done = disk.is_alive();
-        let before = *member.consensus.watch_first_local_leaf().borrow();
+        let before = member.consensus.first_local_leaf();
         disk.cut_power();
         member.end().await;
 
         let member = start(&disk.restart(), 3).await.expect(&context);
-        let first_local = member.consensus.watch_first_local_leaf();
-        assert!(*first_local.borrow() >= before, "{context}");
+        assert!(member.consensus.first_local_leaf() >= before, "{context}");
         let found = member.leads(&context).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let released = member.consensus.read(Names::released_size);
-        assert_eq!(*first_local.borrow(), released, "{context}");
+        assert_eq!(member.consensus.first_local_leaf(), released, "{context}");
         assert!(released > 0 || acknowledged == 0, "{context}");
         let kept = member
             .consensus

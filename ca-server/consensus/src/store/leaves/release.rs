@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::LeafStore;
@@ -28,7 +27,6 @@ impl LeafStore {
         memory.manifest.lost.remove(0, size);
         memory.manifest_changed = true;
         memory.waiting = memory.waiting.split_off(&size);
-        self.0.first_local.send_replace(size);
         self.0.deletion_due.notify_one();
     }
 
@@ -36,10 +34,6 @@ impl LeafStore {
     #[must_use]
     pub fn first_local(&self) -> u64 {
         self.memory().first_local
-    }
-
-    pub(crate) fn watch_first_local(&self) -> watch::Receiver<u64> {
-        self.0.first_local.subscribe()
     }
 
     pub(crate) async fn wait_until_deletion_due(&self) {
