@@ -114,14 +114,7 @@ impl ArchivedLog {
                 return self.tile(tile).await;
             }
             if path == CHECKPOINT {
-                let directory = join(&self.directory, CHECKPOINTS);
-                let names = self.store.list(&directory, CHECKPOINTS_LISTED).await?;
-                if let Some(size) = names.iter().find_map(|name| checkpoint_size(name)) {
-                    return self
-                        .store
-                        .get(&checkpoint_path(&self.directory, size))
-                        .await;
-                }
+                return self.newest_checkpoint().await;
             }
             self.store.get(&join(&self.directory, path)).await
         })
@@ -158,6 +151,25 @@ impl ArchivedLog {
             };
             Err(ArchiveError::Altered { path })
         })
+    }
+
+    /// Adding objects, which even a write-once store allows, must not make an old checkpoint pass as the newest. A note
+    /// under the name of another size is therefore returned as empty, and the copy at `checkpoint` is never used.
+    async fn newest_checkpoint(&self) -> Result<Option<Bytes>, ObjectError> {
+        let directory = join(&self.directory, CHECKPOINTS);
+        let names = self.store.list(&directory, CHECKPOINTS_LISTED).await?;
+        let Some(size) = names.iter().find_map(|name| checkpoint_size(name)) else {
+            return Ok(None);
+        };
+        let path = checkpoint_path(&self.directory, size);
+        let note = self.store.get(&path).await?;
+        let size = size.to_string();
+        Ok(note.map(|mut note| {
+            if note.split(|byte| *byte == b'\n').nth(1) != Some(size.as_bytes()) {
+                note.clear();
+            }
+            note
+        }))
     }
 
     /// Partial tiles exist only for archived checkpoints. Other widths are cut from the full tile.

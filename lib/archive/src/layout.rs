@@ -79,11 +79,10 @@ pub fn checkpoint_path(log: &str, size: u64) -> String {
     join(log, &format!("{CHECKPOINTS}/{:020}-{size}", !size))
 }
 
-/// Parses a name in the directory of checkpoints.
+/// Parses a name in the directory of checkpoints. Other spellings of the numbers would sort out of order.
 pub(crate) fn checkpoint_size(name: &str) -> Option<u64> {
-    let (order, size) = name.split_once('-')?;
-    let size: u64 = size.parse().ok()?;
-    (order.parse() == Ok(!size)).then_some(size)
+    let size = name.split_once('-')?.1.parse().ok()?;
+    (checkpoint_path("", size) == join(CHECKPOINTS, name)).then_some(size)
 }
 
 /// The content of `LOG/log`. It is not signed, so a verifier needs another source for the key.

@@ -142,14 +142,17 @@ async fn a_restored_log_is_read_from_all_of_its_parts() {
         ("10-b/checkpoint", "stale".to_owned()),
         ("10-b/checkpoints/0-stray", "stray".to_owned()),
         (checkpoint_path("10-b", 999).as_str(), "older".to_owned()),
-        (checkpoint_path("10-b", 1000).as_str(), "newest".to_owned()),
+        (
+            checkpoint_path("10-b", 1000).as_str(),
+            "log\n1000".to_owned(),
+        ),
     ] {
         store.create(path, content.into()).await.unwrap();
     }
     for path in ["", "10-b"] {
         let log = ArchivedLog::open_url(&host, url(path)).await.unwrap();
         assert_eq!(log.read("tile/0/000").await, Ok(Some("early".into())));
-        assert_eq!(log.read("checkpoint").await, Ok(Some("newest".into())));
+        assert_eq!(log.read("checkpoint").await, Ok(Some("log\n1000".into())));
     }
     store.create("10-c/log", Bytes::new()).await.unwrap();
     let error = ArchivedLog::open(store, None).await.unwrap_err();

@@ -69,3 +69,22 @@ fn only_an_altered_object_is_reported_as_tampering() {
     std::os::unix::fs::symlink(&bundle, &bundle).unwrap();
     refused(root, &verify, 5, &["MM-3506", "tile/entries/001"]);
 }
+
+#[test]
+fn added_objects_cannot_make_an_old_checkpoint_pass_as_the_newest() {
+    let temporary = tempfile::tempdir().unwrap();
+    let root = temporary.path();
+    archive(root, 1, 9, "part 1 0");
+    let verify = ["verify", "1", "--vkey", &archive(root, 1, 20, "part 1 0")];
+    let (directory, old) = (root.join("1/checkpoints"), format!("{}-9", !9_u64));
+    let add = |name: &str| std::fs::copy(directory.join(&old), directory.join(name)).unwrap();
+    add(&format!("0{old}"));
+    assert_eq!(json(root, &verify)["checked"], 20);
+    add(&format!("{}-30", !30_u64));
+    refused(root, &verify, 8, &["does not verify"]);
+    add("../checkpoint");
+    for stray in 0..16 {
+        add(&format!("0-{stray}"));
+    }
+    refused(root, &verify, 3, &["has no checkpoint"]);
+}
