@@ -55,6 +55,11 @@ async fn serve(
         return error(status, code);
     }
     if let Some(prefix) = query.get("prefix") {
+        // The first page is always empty.
+        if query.get("continuation-token").map(String::as_str) != Some("a+/=") {
+            let token = "<NextContinuationToken>a+/=</NextContinuationToken>";
+            return format!("<ListBucketResult>{token}</ListBucketResult>").into_response();
+        }
         let limit = query["max-keys"].parse().unwrap();
         let mut xml = format!("<ListBucketResult><Prefix>{prefix}</Prefix>");
         for name in bucket

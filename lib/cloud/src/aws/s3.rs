@@ -23,6 +23,7 @@ use super::client::{Service, check_status, error_code_and_message};
 use super::names::consists_of;
 use super::signing::UnsignedRequest;
 use super::{AwsClient, Region, xml};
+use crate::oauth::encode_query;
 use crate::{CloudError, Endpoint, Environment};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,6 +33,7 @@ const RETRIES: Retries = Retries {
     within: TIMEOUT,
 };
 const CONFLICT_PAUSE: Duration = Duration::from_millis(250);
+const PAGES_MAX: usize = 100;
 const DEFAULT_REGION: &str = "us-east-1";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -180,9 +182,26 @@ impl S3Bucket {
     /// # Errors
     /// If the request fails.
     pub async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, S3Error> {
-        let encoded = prefix.replace('/', "%2F");
-        let query = format!("?delimiter=%2F&list-type=2&max-keys={limit}&prefix={encoded}");
-        Ok(parse_listing(&self.get(&query).await?, prefix)?)
+        let (mut names, mut token) = (BTreeSet::new(), None::<String>);
+        let max_keys = limit.to_string();
+        // A page may be short or even empty, for example in a bucket with many delete markers.
+        for _ in 0..PAGES_MAX {
+            let mut fields = vec![
+                ("delimiter", "/"),
+                ("list-type", "2"),
+                ("max-keys", max_keys.as_str()),
+                ("prefix", prefix),
+            ];
+            fields.extend(token.as_deref().map(|token| ("continuation-token", token)));
+            let page = self.get(&format!("?{}", encode_query(&fields))).await?;
+            let (listed, next) = parse_listing(&page, prefix)?;
+            names.extend(listed);
+            if next.is_none() || names.len() >= limit {
+                return Ok(names.into_iter().take(limit).collect());
+            }
+            token = next;
+        }
+        Err(xml::invalid("S3", "the listing has too many pages").into())
     }
 
     async fn call(
@@ -280,16 +299,21 @@ fn is_missing_key(body: &[u8]) -> bool {
     body.is_empty() || error_code_and_message(body).is_some_and(|(code, _)| code == "NoSuchKey")
 }
 
-pub(super) fn parse_listing(body: &[u8], prefix: &str) -> Result<Vec<String>, CloudError> {
+/// Returns the names in a page, and the token of the next page.
+pub(super) fn parse_listing(
+    body: &[u8],
+    prefix: &str,
+) -> Result<(Vec<String>, Option<String>), CloudError> {
     let document = xml::parse("S3", body)?;
-    let mut names = BTreeSet::new();
+    let mut names = Vec::new();
     for item in document.root_element().children() {
         let key = xml::text(item, &["Key"]).or_else(|| xml::text(item, &["Prefix"]));
         if let Some(name) = key.and_then(|key| key.strip_prefix(prefix)) {
-            names.insert(name.trim_end_matches('/').to_owned());
+            names.push(name.trim_end_matches('/').to_owned());
         }
     }
-    Ok(names.into_iter().collect())
+    let next = xml::text(document.root_element(), &["NextContinuationToken"]);
+    Ok((names, next.map(str::to_owned)))
 }
 
 #[cfg(test)]
