@@ -22,6 +22,7 @@ use crate::{ArchiveConfig, Created, ObjectError, ObjectStore, open};
 struct FakeBucket {
     objects: MemoryStore,
     lacks_conditions: bool,
+    lacks_checksums: bool,
     next_errors: Arc<Mutex<VecDeque<(u16, &'static str)>>>,
 }
 
@@ -84,7 +85,11 @@ async fn serve(
     ) {
         (true, Some(content)) => content.into_response(),
         (true, None) => error(404, "NoSuchKey"),
-        _ if !headers.contains_key("x-amz-checksum-sha256") => error(400, "InvalidRequest"),
+        _ if headers.contains_key("x-amz-checksum-sha256") == bucket.lacks_checksums => {
+            let message = "<Message>header x-amz-checksum-sha256</Message>";
+            let body = format!("<Error><Code>InvalidArgument</Code>{message}</Error>");
+            (StatusCode::BAD_REQUEST, body).into_response()
+        }
         _ if is_conditional && bucket.lacks_conditions => error(501, "NotImplemented"),
         (_, Some(_)) if is_conditional => error(412, "PreconditionFailed"),
         _ => {
@@ -115,10 +120,11 @@ async fn start(bucket: &FakeBucket) -> (FakeServer, Arc<dyn ObjectStore>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bucket_works_with_and_without_conditional_writes() {
-    for lacks_conditions in [false, true] {
+async fn a_bucket_works_with_and_without_conditional_writes_and_checksums() {
+    for (lacks_conditions, lacks_checksums) in [(false, false), (true, false), (true, true)] {
         let bucket = FakeBucket {
             lacks_conditions,
+            lacks_checksums,
             ..FakeBucket::default()
         };
         let (_server, store) = start(&bucket).await;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -125,6 +126,7 @@ pub struct S3Bucket {
     connections: ConnectionPool,
     location: Mutex<S3Location>,
     ca_file: Option<PathBuf>,
+    lacks_checksums: AtomicBool,
 }
 
 impl S3Bucket {
@@ -145,6 +147,7 @@ impl S3Bucket {
             connections: ConnectionPool::default(),
             location: Mutex::new(location),
             ca_file,
+            lacks_checksums: AtomicBool::new(false),
         }
     }
 
@@ -162,19 +165,26 @@ impl S3Bucket {
         content: Bytes,
         only_if_absent: bool,
     ) -> Result<(), S3Error> {
-        // Buckets with Object Lock reject uploads without a checksum.
-        let checksum = BASE64.encode(digest(&SHA256, &content));
-        let mut headers = vec![
-            ("content-type", "application/octet-stream"),
-            ("x-amz-sdk-checksum-algorithm", "SHA256"),
-            ("x-amz-checksum-sha256", checksum.as_str()),
-        ];
+        let mut headers = vec![("content-type", "application/octet-stream")];
         if only_if_absent {
             headers.push(("if-none-match", "*"));
         }
-        self.call(Method::PUT, key, &headers, content)
-            .await
-            .map(drop)
+        // Buckets with Object Lock require a checksum, but some servers reject its headers. The signature covers the
+        // content either way.
+        if !self.lacks_checksums.load(Ordering::Relaxed) {
+            let checksum = BASE64.encode(digest(&SHA256, &content));
+            let mut headers = headers.clone();
+            headers.push(("x-amz-sdk-checksum-algorithm", "SHA256"));
+            headers.push(("x-amz-checksum-sha256", &checksum));
+            match self.call(Method::PUT, key, &headers, content.clone()).await {
+                Err(error) if error.to_string().contains("-checksum-") => {}
+                written => return written.map(drop),
+            }
+        }
+        let written = self.call(Method::PUT, key, &headers, content).await;
+        self.lacks_checksums
+            .store(written.is_ok(), Ordering::Relaxed);
+        written.map(drop)
     }
 
     /// Returns the first names of objects and directories directly under `prefix`, which is empty or ends with a slash.
