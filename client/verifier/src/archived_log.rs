@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mintmark_archive::layout::{CLUSTER, DESCRIPTION, log_name};
+use mintmark_archive::layout::{CHECKPOINTS, CLUSTER, DESCRIPTION, log_name};
 use mintmark_archive::{ArchiveConfig, ArchiveError, ArchiveUrl, ArchivedLog};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_runtime::host::Host;
@@ -28,6 +28,10 @@ pub(crate) fn is_archive(directory: &Path, host: &Host) -> bool {
     IDENTITY_FILES
         .iter()
         .any(|name| host.disk.is_file(&directory.join(name)))
+        || host
+            .disk
+            .exists(&directory.join(CHECKPOINTS))
+            .unwrap_or(false)
 }
 
 /// Opens the log at `url`. If `url` is a whole archive, `origin` selects one of its logs.

@@ -93,7 +93,10 @@ impl LogSource {
                 return Ok(Self::Web(WebLog::parse(url_or_path, roots, host)?));
             }
             Ok(match parse_location(url_or_path)? {
-                ArchiveUrl::Directory(path) if !is_archive(&path, host) => {
+                // A copy may omit events. A URL is always an archive, so that deleting files cannot turn it into a copy.
+                ArchiveUrl::Directory(path)
+                    if !url_or_path.contains("://") && !is_archive(&path, host) =>
+                {
                     Self::Folder(LogFolder {
                         disk: Arc::clone(&host.disk),
                         path,

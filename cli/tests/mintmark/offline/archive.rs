@@ -88,3 +88,21 @@ fn added_objects_cannot_make_an_old_checkpoint_pass_as_the_newest() {
     }
     refused(root, &verify, 3, &["has no checkpoint"]);
 }
+
+#[test]
+fn a_damaged_archive_does_not_pass_as_a_copy() {
+    let temporary = tempfile::tempdir().unwrap();
+    let root = temporary.path();
+    let vkey = &archive(root, 1, 20, "part 1 0");
+    Log::new(9).publish(&root.join("1"), false);
+    let url = format!("file://{}/1", root.display());
+    for (lost, source) in [("log", "1"), ("checkpoints", url.as_str())] {
+        std::fs::rename(root.join("1").join(lost), root.join(lost)).unwrap();
+        refused(
+            root,
+            &["verify", source, "--vkey", vkey],
+            3,
+            &["no archived log"],
+        );
+    }
+}
