@@ -174,6 +174,9 @@ pub fn verify_log<'a>(
             Ok(())
         })
         .await?;
+        if read > 0 {
+            log.check_gap_is_recorded()?;
+        }
         let is_all = (from, end) == (held.start, size);
         if expected.incident.is_some() && is_all && !has_incident {
             return Err(

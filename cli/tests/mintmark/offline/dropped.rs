@@ -148,3 +148,17 @@ fn a_log_is_copied_without_its_dropped_higher_tiles() {
         65_536
     );
 }
+
+#[test]
+fn a_source_with_events_cannot_merely_declare_a_drop() {
+    let (temporary, log) = log_without(&[0]);
+    let served = temporary.path().join("log");
+    std::fs::remove_dir_all(served.join("tile/entries/004.p")).unwrap();
+    std::fs::write(served.join("dropped"), "256").unwrap();
+    refused(
+        &served,
+        &["verify", ".", "--vkey", &log.vkey()],
+        3,
+        &["no audit.drop event"],
+    );
+}

@@ -11,7 +11,7 @@ use mintmark_tlog::tile::TILE_WIDTH;
 use super::{LeafContents, SignedLog, TileLeaves};
 use crate::dropped::{is_absent, recorded_boundary};
 use crate::leaf::read_hashed_leaf;
-use crate::log_source::LogSource;
+use crate::log_source::{LogSource, missing_file_error};
 use crate::server::fetch_log_info;
 
 /// Number of tiles per step of the backward search for the latest drop.
@@ -32,6 +32,18 @@ impl SignedLog<'_> {
             true => self.first_available(),
             false => index,
         })
+    }
+
+    /// Fails if a gap is only declared. A source with events can pose as a source of hashes by omitting its last bundle.
+    pub fn check_gap_is_recorded(&self) -> Result<(), Failure> {
+        if self.dropped_tiles.is_empty() || self.verified_boundary.is_some() {
+            return Ok(());
+        }
+        let what = format!(
+            "audit.drop event for its gap before event {}",
+            self.first_available()
+        );
+        Err(missing_file_error(self.source, &what))
     }
 
     /// Updates the boundaries if the source is a server.
