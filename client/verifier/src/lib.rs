@@ -23,6 +23,7 @@ pub mod log_source;
 pub mod logged_svid;
 mod newer_leaf;
 pub mod offline;
+mod placeholders;
 pub mod prove;
 pub mod redacted_config;
 pub mod search;

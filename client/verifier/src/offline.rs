@@ -21,6 +21,7 @@ use crate::dropped::dropped_error;
 use crate::full_scan::OnLeaf;
 use crate::log_source::LogSource;
 use crate::logged_svid::LoggedSvid;
+use crate::placeholders::ArchivedPlaceholders;
 use crate::signed_log::{LeafContents, SignedLog, tampered_log_error, verify_checkpoint};
 use crate::witness_quorum::{Cosigner, WitnessQuorum};
 use crate::{evidence, leaf};
@@ -155,7 +156,7 @@ pub fn verify_log<'a>(
             _ => LeafContents::IfAvailable,
         };
         let (mut read, mut newer, mut has_incident) = (0_u64, 0_u64, false);
-        let mut checked = 0_u64;
+        let (mut checked, mut placeholders) = (0_u64, ArchivedPlaceholders::default());
         log.read(tiles, wanted, |tile| {
             let first = tile.tile_index.saturating_mul(TILE_WIDTH);
             checked += end
@@ -169,11 +170,15 @@ pub fn verify_log<'a>(
                 read = read.saturating_add(u64::from(!is_erased(bytes)));
                 newer += u64::from(!leaf.newer_encoding.is_empty());
                 has_incident |= expected.is_of_incident(&leaf);
+                placeholders.see(&leaf);
                 on_leaf(leaf)?;
             }
             Ok(())
         })
         .await?;
+        if matches!(source, LogSource::Archive(..)) {
+            placeholders.check(&mut log, end).await?;
+        }
         if read > 0 {
             log.check_gap_is_recorded()?;
         }

@@ -32,3 +32,6 @@ pub fn report_leaf_subject(report: &RecordReport) -> String {
 /// The action of the event that records that earlier events were dropped. Its subject is the index of the first event
 /// that remains available, in decimal.
 pub const ACTION_AUDIT_DROP: &str = "audit.drop";
+
+/// Starts the reason of the `audit.archive` event that allows placeholders in the archive. An index follows, in decimal.
+pub const REASON_ARCHIVED_PLACEHOLDERS: &str = "has erased or lost events before ";

@@ -2,6 +2,12 @@
 
 use std::path::Path;
 
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_records::erased::erase_leaf_content;
+use mintmark_records::leaf::REASON_ARCHIVED_PLACEHOLDERS;
+use mintmark_tlog::tile::{decode_bundle, encode_bundle};
+use prost::Message as _;
+
 use super::{Log, json, refused};
 
 /// Archives a log as a write-once store would: without a `checkpoint` file. Returns its key.
@@ -105,4 +111,41 @@ fn a_damaged_archive_does_not_pass_as_a_copy() {
             &["no archived log"],
         );
     }
+}
+
+#[test]
+fn a_placeholder_is_accepted_only_where_the_log_allows_one() {
+    let temporary = tempfile::tempdir().unwrap();
+    let (root, log) = (temporary.path(), &mut Log::new(600));
+    let verify = ["verify", "1", "--vkey", &archive(root, 1, 600, "part 1 0")];
+    let record = Leaf {
+        action: "audit.archive".into(),
+        reason: format!("{REASON_ARCHIVED_PLACEHOLDERS}256"),
+        ..log.next()
+    };
+    log.append(record.encode_to_vec());
+    log.publish(&root.join("1"), true);
+    let erase_first_of = |bundle: &str| {
+        let path = root.join("1/tile/entries").join(bundle);
+        let content = std::fs::read(&path).unwrap();
+        let leaves = decode_bundle(&content).unwrap();
+        let mut leaves: Vec<_> = leaves.into_iter().map(<[u8]>::to_vec).collect();
+        leaves[0] = erase_leaf_content(&leaves[0]).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        std::fs::write(
+            path.with_extension("erased"),
+            encode_bundle(&leaves).unwrap(),
+        )
+        .unwrap();
+    };
+    erase_first_of("000");
+    refused(root, &verify, 3, &["event 0 is missing"]);
+    let newest = root.join(format!("1/checkpoints/{}-601", !601_u64));
+    std::fs::rename(root.join("1/checkpoint"), newest).unwrap();
+    for limit in ["1", "601"] {
+        let verified = json(root, &[&verify[..], &["--limit", limit]].concat());
+        assert_eq!(verified["only_hashes"], 1);
+    }
+    erase_first_of("001");
+    refused(root, &verify, 3, &["event 256 is missing"]);
 }
