@@ -14,7 +14,7 @@ use mintmark_proto::mintmark::raft::v1::{
     CommandResult, RecordAuditArchive, Refusal, ReleaseAuditEvents,
 };
 use mintmark_proto::mintmark::state::v1::{ArchivePart, AuditStorage, DamagedObject, Settings};
-use mintmark_records::leaf::ACTION_AUDIT_DROP;
+use mintmark_records::leaf::{ACTION_AUDIT_DROP, REASON_ARCHIVED_PLACEHOLDERS};
 use mintmark_tlog::prefix::TreePrefix;
 use mintmark_tlog::tile::TILE_WIDTH;
 use mintmark_tlog::verify_consistency;
@@ -97,6 +97,9 @@ impl State {
         let record = &mut self.storage.record;
         let starts_part = parts != record.parts;
         record.parts = parts;
+        // Counting whole tiles keeps the event below from causing another one.
+        let erased_tiles = body.erased_end.div_ceil(TILE_WIDTH);
+        let has_new_placeholders = erased_tiles > record.erased_end.div_ceil(TILE_WIDTH);
         record.erased_end = record.erased_end.max(body.erased_end);
         record.svid_ttl_max_ms = record.svid_ttl_max_ms.max(body.svid_ttl_max_ms);
         if starts_part || body.size > record.archived {
@@ -105,6 +108,11 @@ impl State {
         record.archived = record.archived.max(body.size);
         if starts_part {
             self.append_archive_event(context, body, "started".to_owned());
+        }
+        if has_new_placeholders {
+            let end = erased_tiles.saturating_mul(TILE_WIDTH);
+            let reason = format!("{REASON_ARCHIVED_PLACEHOLDERS}{end}");
+            self.append_archive_event(context, body, reason);
         }
         if self.storage.set_damaged(&body.damaged) {
             let reason = format!("damaged objects: {}", self.storage.record.damaged.len());

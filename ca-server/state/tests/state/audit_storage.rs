@@ -148,6 +148,15 @@ fn archive_progress_is_monotonic_and_does_not_grow_the_log() {
 }
 
 #[test]
+fn archived_placeholders_are_audited_once_for_each_tile() {
+    let mut cluster = archived(300);
+    let applied = cluster.accept(server_actor(1), archive(&cluster, |it| it.erased_end = 300));
+    assert!(last_leaf(&applied).reason.ends_with("events before 512"));
+    let applied = cluster.accept(server_actor(1), archive(&cluster, |it| it.erased_end = 512));
+    assert!(applied.leaves.is_empty());
+}
+
+#[test]
 fn a_release_needs_a_server_a_window_a_checkpoint_and_a_proof() {
     let mut cluster = archived(SIZE);
     let changes: [fn(&mut ReleaseAuditEvents); 5] = [
