@@ -1,7 +1,7 @@
 //! The `[audit.archive]` section.
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mintmark_archive::{ArchiveConfig, ArchiveUrl};
@@ -30,8 +30,22 @@ pub struct RawArchive {
 }
 
 impl RawAudit {
-    pub(super) fn check_archive(&self, faults: &mut ConfigFaultCollector) -> Option<ArchiveConfig> {
-        self.archive.as_ref()?.check(faults)
+    pub(super) fn check_archive(
+        &self,
+        data_dir: &Path,
+        faults: &mut ConfigFaultCollector,
+    ) -> Option<ArchiveConfig> {
+        let config = self.archive.as_ref()?.check(faults)?;
+        if let ArchiveUrl::Directory(root) = &config.url
+            && data_dir.is_absolute()
+            && root.starts_with(data_dir)
+        {
+            faults.add(
+                "audit.archive.url",
+                "is inside data_dir, which is emptied when a server is replaced; use another disk",
+            );
+        }
+        Some(config)
     }
 }
 
@@ -84,6 +98,7 @@ mod tests {
         assert_eq!(archive.url.to_string(), "file:///archive");
         for (section, expected) in [
             ("", "audit.archive.url"),
+            ("url = 'file:///data/archive'", "inside data_dir"),
             ("url = 'file://relative'", "audit.archive.url"),
             (
                 "url = 's3://logs'\ninterval = '1d'",

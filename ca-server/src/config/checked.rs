@@ -238,7 +238,7 @@ impl RawConfig {
             .bundle
             .check(&mut |key, problem| faults.add(key, problem));
         let sinks = self.audit.check(&mut faults);
-        let audit_archive = self.audit.check_archive(&mut faults);
+        let audit_archive = self.audit.check_archive(&self.data_dir, &mut faults);
         let upstream = self.upstream.as_ref();
         let upstream = upstream.map(|raw| raw.check(&mut |key, problem| faults.add(key, problem)));
         let backup = self.backup.as_ref();
