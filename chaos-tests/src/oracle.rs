@@ -45,6 +45,7 @@ pub struct ReceivedSvid {
     pub svid_hash: [u8; 32],
     /// Ids of the X.509 authorities that came along.
     pub bundle: Vec<String>,
+    pub has_classical_root: bool,
     /// The private key, to look for it where it must not be.
     pub private_key: Vec<u8>,
 }
@@ -165,6 +166,8 @@ pub enum AttestationOutcome {
 pub struct Oracle {
     /// Hash of the trust-domain key.
     pub pin: Option<TrustDomainKeyPin>,
+    /// The IDs of authorities, by the key ID of their ML-DSA root.
+    pub post_quantum_roots: BTreeMap<String, String>,
     /// All SVIDs, in the order in which they were given.
     pub record_svid: Vec<ReceivedSvid>,
     pub tokens: Vec<ReceivedToken>,
@@ -205,11 +208,17 @@ impl Oracle {
         update: X509Update,
     ) -> String {
         let now = clock.now();
-        let all: Vec<ReceivedSvid> = update
+        let mut all: Vec<ReceivedSvid> = update
             .identities
             .into_iter()
             .map(|identity| received(at, now, machine, uid, identity))
             .collect();
+        for one in &mut all {
+            let issuer = one.verified.iter_mut().map(|svid| &mut svid.authority_id);
+            issuer
+                .chain(&mut one.bundle)
+                .for_each(|id| self.resolve_authority(id));
+        }
         let mut names: Vec<String> = all
             .iter()
             .map(|one| match &one.verified {
@@ -221,6 +230,13 @@ impl Oracle {
         self.record_svid.extend(all.iter().cloned());
         self.held.insert((machine.to_owned(), uid), all);
         names.join(", ")
+    }
+
+    /// Replaces the key ID of an ML-DSA root with the ID of its authority.
+    pub fn resolve_authority(&self, id: &mut String) {
+        if let Some(authority) = self.post_quantum_roots.get(id) {
+            id.clone_from(authority);
+        }
     }
 
     /// Takes note of a token.
@@ -363,17 +379,18 @@ fn received(
         .map(|der| CertificateDer::from(der.clone()))
         .collect();
     let mut bundle = Bundle::empty(TrustDomain::parse(TRUST_DOMAIN).expect("a good name"));
-    bundle.x509 = identity
+    identity
         .bundle
         .iter()
         .filter_map(|der| BundleCertificate::parse(der).ok())
-        .collect();
+        .for_each(|anchor| bundle.add_x509_authority(anchor));
     let ids = identity
         .bundle
         .iter()
         .filter_map(|der| mintmark_identity::svid::x509::CaCertificate::parse(der).ok())
         .map(|authority| authority.id().to_owned())
         .collect();
+    let has_classical_root = !bundle.x509.is_empty();
     let mut bundles = BundleSet::new();
     bundles.insert(bundle);
     let verified = verify_x509_svid(&chain, &bundles, now, Usage::Either)
@@ -399,6 +416,7 @@ fn received(
         .map_err(|error| error.to_string());
     ReceivedSvid {
         at,
+        has_classical_root,
         now,
         machine: machine.to_owned(),
         uid,

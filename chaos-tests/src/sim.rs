@@ -25,6 +25,7 @@ pub mod network;
 pub mod operator;
 pub mod partner;
 pub mod plan;
+pub mod post_quantum;
 pub mod power_cuts;
 pub mod probes;
 pub mod remote_operator;

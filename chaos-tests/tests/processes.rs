@@ -15,6 +15,7 @@ mod github_jobs;
 mod guides;
 mod importing;
 mod join_tokens;
+mod key_types;
 mod kubernetes_clusters;
 mod logs;
 mod metrics;

@@ -13,6 +13,7 @@ pub mod trust;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -21,7 +22,7 @@ use mintmark_identity::tls::{
 };
 use mintmark_proto::header::DEFAULT_API_PORT;
 use mintmark_runtime::grpc::status::{
-    describe_with_causes, is_certificate_rejected, is_server_unverified,
+    describe_with_causes, is_certificate_rejected, is_server_unverified, lacks_required_algorithm,
 };
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::host::Host;
@@ -37,6 +38,9 @@ use crate::connect::{ConnectArgs, channel_options, parse_address_flag};
 use crate::failover::{StaggeredProbes, is_serving};
 use crate::failure::{Exit, Failure};
 use crate::workload_api::IdentityChoice;
+
+/// Servers obtain their ML-DSA SVIDs within this time after the cluster has started to require them.
+const POST_QUANTUM_SWITCH_TIME: Duration = Duration::from_secs(2);
 
 impl ConnectArgs {
     /// Connects to a remote server using an X.509-SVID, or to a local server through its admin socket. If there are
@@ -152,7 +156,7 @@ impl RemoteCluster {
                 Some(_) => self.connect_as(Some(&own), host).await,
                 // Without a pin, the only available trust bundle is the one supplied with the identity.
                 None => {
-                    let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
+                    let trust = own.server_trust(bundle);
                     Ok(self
                         .connect_with_authorities(Some(&own), &trust, host)
                         .await?)
@@ -169,7 +173,7 @@ impl RemoteCluster {
     ) -> BoxFuture<'a, Result<Channel, Failure>> {
         Box::pin(async move {
             let named = self.cluster.as_ref().ok_or_else(no_context_error)?;
-            let mut force_refresh = false;
+            let (mut force_refresh, mut has_waited) = (false, false);
             loop {
                 let known = trust::load_or_fetch_trust(named, &self.servers, force_refresh, host);
                 let known = known.await?;
@@ -180,6 +184,14 @@ impl RemoteCluster {
                     // The authorities may have rotated since they were saved.
                     Err(unreached) if unreached.is_unverified && !known.is_fresh => {
                         force_refresh = true
+                    }
+                    Err(unreached)
+                        if unreached.is_unverified
+                            && known.authorities.is_post_quantum()
+                            && !has_waited =>
+                    {
+                        has_waited = true;
+                        tokio::time::sleep(POST_QUANTUM_SWITCH_TIME).await;
                     }
                     reached => return reached.map_err(|unreached| unreached.failure),
                 }
@@ -295,8 +307,16 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
         .find(|one| is_server_unverified(&one.status));
     if let Some(ServerFailure { server, status, .. }) = unverified {
         let what = format!("cannot authenticate {server} as a server of this trust domain");
-        let failure = Failure::new("MM-3623", Exit::Unhealthy, what)
-            .with_reason(describe_with_causes(status));
+        let failure = Failure::new("MM-3623", Exit::Unhealthy, what);
+        let failure = match lacks_required_algorithm(status) {
+            true => failure
+                .with_reason("it has no ML-DSA SVID, or does not support X25519MLKEM768")
+                .with_next_step(
+                    "run `mintmark doctor` on that server; if the cluster has left `--pq full`, use a context or a \
+                     classical identity",
+                ),
+            false => failure.with_reason(describe_with_causes(status)),
+        };
         return NoServerReached {
             failure,
             is_unverified: true,

@@ -74,7 +74,19 @@ impl AgentAdminService {
 
     fn explain_selectors(&self, state: &AgentState, process: &AttestedProcess) -> ExplainResponse {
         let now = self.local_api.now();
-        let matches = state.entries.matching(&process.selectors, now);
+        let identities = state.identities(&process.selectors, now);
+        let matches = identities.iter().map(|one| {
+            let found = self.explain_match(state, &one.entry);
+            if one.serves_x509() {
+                return found;
+            }
+            Match {
+                entry: found.entry,
+                since_ms: found.since_ms,
+                svid_problem: one.key_type_conflict(&identities).unwrap_or_default(),
+                ..Match::default()
+            }
+        });
         let hidden = state.entries.hidden_by_hint(&process.selectors, now);
         let hidden = hidden.iter().map(|held| Match {
             entry: Some(held.entry.as_ref().into()),
@@ -106,11 +118,7 @@ impl AgentAdminService {
                     reason: gap.reason.clone(),
                 }))
                 .collect(),
-            matches: matches
-                .iter()
-                .map(|held| self.explain_match(state, held))
-                .chain(hidden)
-                .collect(),
+            matches: matches.chain(hidden).collect(),
             near: near
                 .iter()
                 .map(|near| NearMatch {

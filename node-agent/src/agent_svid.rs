@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     attempts::{AttemptFailure, AttemptHistory},
+    post_quantum::PostQuantumSwitch,
     refusal::{CurrentServerRefusal, RefusalReason},
     store::{IdentityStore, IdentityStoreError, StoredIdentity},
     superseded::SupersededSvidWatch,
@@ -39,6 +40,7 @@ use crate::{
 mod attempts;
 mod attesting;
 mod denial;
+pub mod post_quantum;
 pub mod refusal;
 mod renewing;
 mod resume;
@@ -117,6 +119,7 @@ pub struct AgentSvidManager {
     pub superseded_svid_watch: SupersededSvidWatch,
     /// Serial number of the SVID that was renewed with its existing key because a new key could not be saved.
     pub recertified_serial: Option<String>,
+    pub post_quantum: PostQuantumSwitch,
     /// Checks a sample of the agent's SVIDs against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
     pub metrics: Arc<Metrics>,
@@ -245,6 +248,7 @@ impl AgentSvidManager {
                 continue;
             }
             let step = self.sooner_if_superseded(next_step(identity.as_ref(), standing, now), now);
+            let step = self.follow_post_quantum_mode(step, identity.as_ref(), now);
             attempts.begin_step(step);
             let recheck = attempts.bundle_recheck.is_due();
             let wait = match step {
@@ -276,10 +280,9 @@ impl AgentSvidManager {
                 },
             };
             let wait = self.bounded(wait, identity.as_ref());
-            let wait = if kept {
-                wait
-            } else {
-                wait.min(SAVE_RETRY_DELAY)
+            let wait = match kept {
+                true => wait,
+                false => wait.min(SAVE_RETRY_DELAY),
             };
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -425,6 +428,7 @@ impl AgentSvidManager {
     /// Presents the SVID on new connections, and reconnects.
     fn present(&mut self, identity: &StoredIdentity) {
         self.own_svid.set(Some(Arc::clone(&identity.svid)));
+        self.post_quantum.record_reconnect(&self.trust);
         self.servers.reconnect();
         self.last_svid_version = self.last_svid_version.saturating_add(1);
         self.svid_version.send_replace(self.last_svid_version);
@@ -479,7 +483,11 @@ impl AgentSvidManager {
         own: Option<&StoredIdentity>,
     ) -> Result<Option<RefusalReason>, AttemptFailure> {
         let is_usable = self.trust.is_usable(self.host.clock.now());
-        if is_usable && !is_doubtful {
+        // A configured bundle with only ML-DSA roots verifies the servers, but not a classical SVID of this agent.
+        let is_partial = is_usable && self.trust.current_authorities().bundle().x509.is_empty();
+        if is_partial {
+            Box::pin(self.ensure_pin()).await;
+        } else if is_usable && !is_doubtful {
             return Ok(None);
         }
         let state = self.cache.current();
@@ -497,7 +505,7 @@ impl AgentSvidManager {
             .map(|own| RefusalReason::trust_domain_key_mismatch(&state, own.svid.spiffe_id()))
         {
             Some(refused) if !is_usable => Err(AttemptFailure::RefusedByUnverifiedServer(refused)),
-            None if !is_usable => Err(AttemptFailure::Retryable(error.to_string())),
+            None if !is_usable || is_partial => Err(AttemptFailure::Retryable(error.to_string())),
             refused => Ok(refused),
         }
     }

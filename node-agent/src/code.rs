@@ -67,6 +67,8 @@ codes! {
     SERVER_MISBEHAVED = 2030;
     /// A server issued an SVID that is not in the audit log.
     SVID_NOT_LOGGED = 2031;
+    /// A workload's entries mix ML-DSA with other key types.
+    MIXED_KEY_TYPES = 2032;
 }
 
 #[cfg(test)]

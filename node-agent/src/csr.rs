@@ -1,15 +1,22 @@
-//! Generates P-256 keys and PKCS#10 requests.
+//! Generates keys and PKCS#10 requests.
 //!
 //! Each CSR uses its own key. The CSR includes the expected identity, although the server takes the identity from the
 //! entry.
 
-use mintmark_identity::spiffe_id::SpiffeId;
-use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
+use mintmark_identity::{
+    key_manager::{KeyAlgorithm, KeyError, SigningKey},
+    spiffe_id::SpiffeId,
+};
+use mintmark_runtime::csr::signing_request;
 use zeroize::Zeroizing;
 
 #[derive(Debug, thiserror::Error)]
-#[error("failed to generate a key or its certificate signing request")]
-pub struct CsrError(#[from] rcgen::Error);
+pub enum CsrError {
+    #[error("failed to generate or load a key")]
+    Key(#[from] KeyError),
+    #[error("failed to create a certificate signing request")]
+    Request(#[from] rcgen::Error),
+}
 
 /// A key and a request signed with it.
 pub struct KeyWithCsr {
@@ -28,20 +35,12 @@ impl std::fmt::Debug for KeyWithCsr {
 }
 
 impl KeyWithCsr {
-    /// Generates a key and a request for `id`.
+    /// Generates a key and a request. Without `id`, the server assigns the identity.
     ///
     /// # Errors
     /// Fails on a cryptographic library error.
-    pub fn for_id(id: &SpiffeId) -> Result<Self, CsrError> {
-        Self::request(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, Some(id))
-    }
-
-    /// Generates a key and a CSR without an identity, leaving the server to assign it.
-    ///
-    /// # Errors
-    /// Fails on a cryptographic library error.
-    pub fn without_id() -> Result<Self, CsrError> {
-        Self::request(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, None)
+    pub fn generate(algorithm: KeyAlgorithm, id: Option<&SpiffeId>) -> Result<Self, CsrError> {
+        Self::request(&SigningKey::generate(algorithm)?, id)
     }
 
     /// Builds a request for an existing key.
@@ -49,20 +48,42 @@ impl KeyWithCsr {
     /// # Errors
     /// Fails if `pkcs8` is not a valid PKCS#8 key.
     pub fn from_pkcs8(pkcs8: &[u8], id: Option<&SpiffeId>) -> Result<Self, CsrError> {
-        Self::request(&KeyPair::try_from(pkcs8)?, id)
+        Self::request(&SigningKey::from_any_pkcs8(pkcs8)?, id)
     }
 
-    fn request(key: &KeyPair, id: Option<&SpiffeId>) -> Result<Self, CsrError> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        if let Some(id) = id {
-            params.subject_alt_names = vec![SanType::URI(id.as_str().try_into()?)];
-        }
-        let csr = params.serialize_request(key)?;
+    fn request(key: &SigningKey, id: Option<&SpiffeId>) -> Result<Self, CsrError> {
         Ok(Self {
-            pkcs8: Zeroizing::new(key.serialize_der()),
-            spki: rcgen::PublicKeyData::subject_public_key_info(key),
-            csr: csr.der().to_vec(),
+            pkcs8: key.to_pkcs8()?,
+            spki: key.spki_der().to_vec(),
+            csr: signing_request(key, id.map(SpiffeId::as_str), Vec::new())?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mintmark_proto::mintmark::agent::v1 as pb;
+    use prost::Message;
+
+    use super::*;
+    use crate::rotation::BATCH_MAX;
+
+    #[test]
+    fn the_largest_batch_of_ml_dsa_requests_fits_the_limit_of_the_servers() {
+        let id = format!("spiffe://example.org/{}", "a".repeat(2_027))
+            .parse()
+            .unwrap();
+        let item = pb::issue_x509_request::Item {
+            entry_id: "e".repeat(255),
+            entry_revision: u64::MAX,
+            csr: KeyWithCsr::generate(KeyAlgorithm::MlDsa65, Some(&id))
+                .unwrap()
+                .csr,
+        };
+        let request = pb::IssueX509Request {
+            items: vec![item; BATCH_MAX],
+            ..Default::default()
+        };
+        assert!(request.encoded_len() < 4 << 20);
     }
 }

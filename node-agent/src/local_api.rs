@@ -175,6 +175,28 @@ impl LocalApiState {
         Ok(identities)
     }
 
+    /// Returns the identities for which the caller receives X.509-SVIDs, and warns if they mix ML-DSA with other types.
+    #[must_use]
+    pub fn select_x509_identities(
+        &self,
+        caller: &AttestedCaller,
+        mut identities: Vec<WorkloadIdentity>,
+    ) -> Vec<WorkloadIdentity> {
+        let (pid, uid) = (caller.peer.pid, caller.peer.uid);
+        let classical = identities
+            .iter()
+            .find(|one| !one.entry.entry.key_type.is_post_quantum());
+        if let Some(problem) = classical.and_then(|one| one.key_type_conflict(&identities))
+            && self
+                .caller_log_limiter
+                .may_log_deduplicated(&uid.to_string(), "mixed key types")
+        {
+            tracing::warn!(code = %code::MIXED_KEY_TYPES, pid, uid, "{problem}");
+        }
+        identities.retain(WorkloadIdentity::serves_x509);
+        identities
+    }
+
     /// Registers a stream's demand for the SVIDs of these identities.
     pub fn request_svids(
         &self,
@@ -332,7 +354,15 @@ impl<R: MessageRenderer> StateFollower<R> {
     /// Renders the current state.
     fn look(&mut self) -> Result<RenderOutcome<R::Message>, Status> {
         let state = self.changes.read(self.caller.watched_selectors());
-        let identities = self.local_api.identities_for(&state, &self.caller)?;
+        let mut identities = self.local_api.identities_for(&state, &self.caller)?;
+        if self.render.needs_svids() {
+            identities = self
+                .local_api
+                .select_x509_identities(&self.caller, identities);
+            if identities.is_empty() {
+                return Err(self.caller.no_identity());
+            }
+        }
         let mut contents = MessageContents::new(&state, &identities);
         let mut pending = Vec::new();
         if self.render.needs_svids() {

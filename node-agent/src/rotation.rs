@@ -4,6 +4,7 @@
 //! - Each SVID has its own key, which is disclosed only to its workload and the sealed cache.
 //! - Only SVIDs that a relying party would accept are published.
 //! - A failure leaves the current SVID in place.
+//! - RSA keys are generated in the background, on one thread at a time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,7 +13,7 @@ use mintmark_identity::{
     bundle::{Bundle, BundleSet},
     clock::Timestamp,
     entropy::draw_u64,
-    entry::EntryId,
+    entry::{EntryId, KeyType},
     rotation::renewal_time_after_receipt,
     secret::SecretBytes,
     validity::Validity,
@@ -27,8 +28,8 @@ use crate::{
         entries::CachedEntry,
         jwt_svids::JwtSvidCache,
         rotation_plan::{
-            FailedIssuance, RotationAction, RotationPlan, RotationPlanInputs, RotationPlanner,
-            retry_at,
+            FailedIssuance, RETRY_WAIT_FIRST, RotationAction, RotationPlan, RotationPlanInputs,
+            RotationPlanner, retry_at,
         },
         state::{AgentDenial, AgentState, CachedSvid, CertificateInputs},
     },
@@ -99,6 +100,7 @@ impl SvidRotation {
         let mut states = self.cache.watch();
         let mut planner = RotationPlanner::new(self.cache_limit);
         let mut batches = FuturesUnordered::new();
+        let mut rsa_keys = FuturesUnordered::new();
         let mut batch_size = BATCH_MAX;
         let mut own_bundle: Option<Arc<Bundle>> = None;
         let mut last_purge = None;
@@ -115,10 +117,13 @@ impl SvidRotation {
             self.purge_tokens(&mut last_purge);
             self.count(&self.cache.current());
             let due = self.admit(due(&plan), batch_size.saturating_mul(room));
-            for due in due.chunks(batch_size) {
-                if let Some(batch) = self.prepare(due).await {
-                    batches.push(batch);
-                }
+            let (rsa, others) = self.partition_rsa(&due);
+            if rsa_keys.is_empty() && !rsa.is_empty() {
+                rsa_keys.push(self.generate_keys(rsa));
+            }
+            for entries in others.chunks(batch_size) {
+                let keys = self.generate_keys(entries.to_vec()).await;
+                batches.extend(self.request(keys));
             }
             let sleep = self.sleep(plan.wake_at);
             drop(plan);
@@ -128,6 +133,10 @@ impl SvidRotation {
                 Some(batch) = batches.next() => {
                     planner.reconsider(batch.asked.iter().map(|one| one.entry.entry.id.clone()));
                     batch_size = self.take(batch, batch_size).await;
+                }
+                Some(keys) = rsa_keys.next() => {
+                    planner.reconsider(keys.iter().map(|(held, _)| held.entry.id.clone()));
+                    batches.extend(self.request(keys));
                 }
                 () = self.loop_waker.wait() => self.forget_passing_failures(&mut planner),
                 () = sleep => {}
@@ -262,9 +271,9 @@ impl SvidRotation {
         let now_bundle = state.trust_bundle().cloned();
         let shrank = match (seen.as_ref(), now_bundle.as_ref()) {
             (Some(before), Some(now)) if Arc::ptr_eq(before, now) => return,
-            (Some(before), Some(now)) => {
-                before.x509.iter().any(|anchor| !now.x509.contains(anchor))
-            }
+            (Some(before), Some(now)) => before
+                .all_x509_authorities()
+                .any(|anchor| now.all_x509_authorities().all(|kept| kept != anchor)),
             // After a restart, SVIDs loaded from disk have not been checked against this bundle.
             (before, now) => before.is_none() && now.is_some(),
         };
@@ -304,35 +313,46 @@ impl SvidRotation {
         }
     }
 
-    /// Generates keys and CSRs for these entries, marks them as in flight, and returns the request's future.
-    async fn prepare(
-        &self,
-        ids: &[EntryId],
-    ) -> Option<impl Future<Output = BatchResult> + Send + use<>> {
+    /// Returns the entries with RSA keys, and all others.
+    fn partition_rsa(&self, ids: &[EntryId]) -> (Vec<CachedEntry>, Vec<CachedEntry>) {
         let state = self.cache.current();
-        let held: Vec<CachedEntry> = ids
-            .iter()
-            .filter_map(|id| state.entries.get(id).cloned())
-            .collect();
+        let entries = ids.iter().filter_map(|id| state.entries.get(id).cloned());
+        entries.partition(|held| held.entry.key_type == KeyType::Rsa2048)
+    }
+
+    /// Generates a key and a CSR for each entry. Returns none after a failure.
+    async fn generate_keys(&self, entries: Vec<CachedEntry>) -> Vec<(CachedEntry, KeyWithCsr)> {
         let made = self.host.disk.run(move || {
             let with_key = |held: CachedEntry| {
-                KeyWithCsr::for_id(&held.entry.spiffe_id).map(|key| (held, key))
+                let algorithm = held.entry.key_type.algorithm();
+                KeyWithCsr::generate(algorithm, Some(&held.entry.spiffe_id)).map(|key| (held, key))
             };
-            held.into_iter()
+            entries
+                .into_iter()
                 .map(with_key)
                 .collect::<Result<Vec<_>, _>>()
         });
-        let made = match made.await {
-            Ok(Ok(made)) => made,
-            Ok(Err(error)) => {
-                tracing::error!(%error, "failed to generate keys");
-                return None;
-            }
-            Err(error) => {
-                tracing::error!(%error, "failed to generate keys");
-                return None;
-            }
-        };
+        match made.await {
+            Ok(Ok(made)) => return made,
+            Ok(Err(error)) => tracing::error!(%error, "failed to generate keys"),
+            Err(error) => tracing::error!(%error, "failed to generate keys"),
+        }
+        // The entries are still due, so the loop would spin without a delay.
+        tokio::time::sleep(RETRY_WAIT_FIRST).await;
+        Vec::new()
+    }
+
+    /// Marks these entries as in flight, and returns the request's future.
+    fn request(
+        &self,
+        mut made: Vec<(CachedEntry, KeyWithCsr)>,
+    ) -> Option<impl Future<Output = BatchResult> + Send + use<>> {
+        let state = self.cache.current();
+        // An entry that changed during key generation may already be in flight with another key.
+        made.retain(|(held, _)| {
+            let current = state.entries.get(&held.entry.id);
+            current.is_some_and(|current| current.arrival_number == held.arrival_number)
+        });
         if made.is_empty() {
             return None;
         }

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc};
 use mintmark_identity::{
     bundle::Bundle,
     clock::Timestamp,
-    entry::{EntryId, RegistrationEntry},
+    entry::{EntryId, KeyType, RegistrationEntry},
     secret::SecretBytes,
     selector::Selector,
     spiffe_id::SpiffeId,
@@ -54,6 +54,8 @@ pub fn entry(id: &str, path: &str, selectors: &[&str]) -> RegistrationEntry {
         created_at: Timestamp::from_unix_secs(50),
         disable_x509_svid_prefetch: false,
         jwt_svid_include_jti: false,
+        key_type: KeyType::default(),
+        require_post_quantum: false,
     }
 }
 

@@ -7,6 +7,7 @@
 //! - [`ServerTrust::watch_saved_bundle_sequence`] reports only bundles that would still be trusted after a restart.
 
 use std::{
+    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -15,7 +16,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use mintmark_identity::{
-    bundle::{Bundle, BundleCertificate},
+    bundle::Bundle,
     clock::Timestamp,
     cluster_trust::ClusterAuthorities,
     entropy::{Entropy, draw_u64},
@@ -129,16 +130,21 @@ impl ServerTrust {
             Some(path) => ConfiguredBundle::look(disk.as_ref(), path, &file),
             None => ConfiguredBundle::AsBefore,
         };
-        let given_anew =
+        let mut given_anew =
             configured_bundle_path.is_some() && matches!(given, ConfiguredBundle::Anew { .. });
-        let on_disk = kept.clone().filter(|_| !given_anew).map(Arc::new);
+        let saved = kept.clone();
         let mut noted_later = None;
         let present = match (kept, configured_bundle_path, given) {
             (Some(kept), _, ConfiguredBundle::AsBefore) => kept,
-            (_, Some(path), given) => {
-                tracing::info!("switching to the configured trust bundle");
+            (kept, Some(path), given) => {
                 noted_later = Some(given);
-                read(disk.as_ref(), path, &trust_domain)?
+                let configured = read(disk.as_ref(), path, &trust_domain)?;
+                let stricter = kept.filter(|kept| only_lifts_post_quantum(&configured, kept));
+                given_anew &= stricter.is_none();
+                stricter.unwrap_or_else(|| {
+                    tracing::info!("switching to the configured trust bundle");
+                    configured
+                })
             }
             (Some(kept), None, _) => kept,
             (None, None, _) if has_key_pin => {
@@ -146,6 +152,7 @@ impl ServerTrust {
             }
             (None, None, _) => return Err(TrustError::NoTrustAnchor),
         };
+        let on_disk = saved.filter(|_| !given_anew).map(Arc::new);
         // Only bundles from servers have meaningful sequence numbers.
         let told = on_disk.as_ref().and_then(|kept| kept.bundle().sequence);
         Ok(Self {
@@ -179,6 +186,12 @@ impl ServerTrust {
     #[must_use]
     pub fn current_authorities(&self) -> Arc<ClusterAuthorities> {
         self.current.load_full()
+    }
+
+    /// See [`ClusterAuthorities::is_post_quantum`].
+    #[must_use]
+    pub fn is_post_quantum(&self) -> bool {
+        self.current.load().is_post_quantum()
     }
 
     /// Adopts a verified bundle unless a newer bundle has already been received. Concurrent responses can arrive out of
@@ -222,10 +235,13 @@ impl ServerTrust {
     #[must_use]
     pub fn expired_at(&self, now: Timestamp) -> Option<Timestamp> {
         let present = self.current_authorities();
-        let ends = present.bundle().x509.iter().filter_map(|anchor| {
-            let authority = CaCertificate::parse(&anchor.certificate).ok()?;
-            Some(authority.validity().not_after)
-        });
+        let ends = present
+            .bundle()
+            .all_x509_authorities()
+            .filter_map(|anchor| {
+                let authority = CaCertificate::parse(&anchor.certificate).ok()?;
+                Some(authority.validity().not_after)
+            });
         ends.max().filter(|end| *end < now)
     }
 
@@ -348,10 +364,18 @@ impl ConfiguredBundle {
     }
 }
 
+/// Returns true if `saved` requires ML-DSA, and `configured` has the same classical roots. A published bundle, such as the
+/// chart's, changes with every rotation, and must not make the agent accept classical servers after each restart.
+fn only_lifts_post_quantum(configured: &ClusterAuthorities, saved: &ClusterAuthorities) -> bool {
+    let [new, known] = [configured, saved]
+        .map(|trust| BTreeSet::from_iter(trust.bundle().x509.iter().map(|root| &root.certificate)));
+    saved.is_post_quantum() && new == known
+}
+
 /// Whether any X.509 authority of a bundle is valid now.
 #[must_use]
 pub fn has_valid_anchor(bundle: &Bundle, now: Timestamp) -> bool {
-    bundle.x509.iter().any(|anchor| {
+    bundle.all_x509_authorities().any(|anchor| {
         CaCertificate::parse(&anchor.certificate)
             .is_ok_and(|authority| authority.validity().contains(now))
     })
@@ -375,7 +399,7 @@ fn read(
     if text.trim_start().starts_with('{') {
         let (trust, skipped) = ClusterAuthorities::from_document(domain, text.as_bytes())
             .map_err(|error| malformed(error.to_string()))?;
-        if trust.bundle().x509.is_empty() {
+        if trust.bundle().all_x509_authorities().next().is_none() {
             let first = skipped.first().map(|key| format!(": {}", key.reason));
             let why = first.unwrap_or_default();
             return Err(malformed(format!("it has no X.509 authority{why}")));
@@ -390,12 +414,11 @@ fn read(
     if certificates.is_empty() {
         return Err(malformed("it contains no certificate".to_owned()));
     }
-    let anchors = certificates
-        .iter()
-        .map(|der| BundleCertificate::parse(der))
-        .collect::<Result<Vec<_>, _>>();
-    let mut bundle = Bundle::empty(domain.clone());
-    bundle.x509 = anchors.map_err(|error| malformed(error.to_string()))?;
+    let (bundle, skipped) = Bundle::from_certificates(domain, &certificates)
+        .map_err(|error| malformed(error.to_string()))?;
+    for key in skipped {
+        tracing::warn!(path = %path.display(), ?key, "cannot use an authority in the configured bundle");
+    }
     Ok(ClusterAuthorities::trusting_whole_bundle(Arc::new(bundle)))
 }
 

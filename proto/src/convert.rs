@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mintmark_identity::bundle::JwtAuthorityError;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::EntryIdError;
+use mintmark_identity::entry::{EntryIdError, KeyTypeError};
 use mintmark_identity::federation::{EndpointProfileError, EndpointUrlError};
 use mintmark_identity::random_id::RandomIdError;
 use mintmark_identity::scope::ScopeError;
@@ -82,6 +82,9 @@ pub enum FieldProblem {
     /// An invalid entry ID.
     #[error(transparent)]
     EntryId(#[from] EntryIdError),
+    /// An unknown key type.
+    #[error(transparent)]
+    KeyType(#[from] KeyTypeError),
     /// An invalid operator or grant ID.
     #[error(transparent)]
     RandomId(#[from] RandomIdError),

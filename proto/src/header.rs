@@ -112,3 +112,7 @@ impl EntryOrigin {
         format!("file-{}-", self.to_hex())
     }
 }
+
+/// Accompanies the refusal of a token exchange whose CSR has the wrong key type, and names the entry's key type. The
+/// token remains unused.
+pub const KEY_TYPE_HEADER: &str = "mintmark-key-type";

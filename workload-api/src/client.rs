@@ -40,8 +40,8 @@ const PROBES: u32 = 3;
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 /// Maximum length of a hint in bytes (Workload API, section 8).
 const HINT_MAX: usize = 1_024;
-/// Maximum message size, enough for a thousand hybrid SVIDs with their bundles.
-const MESSAGE_MAX: usize = 16 * 1024 * 1024;
+/// Maximum message size, enough for a thousand ML-DSA SVIDs with their bundles during a CA rotation.
+const MESSAGE_MAX: usize = 48 * 1024 * 1024;
 
 /// An interceptor that sets `workload.spiffe.io: true` on every request (Workload Endpoint, section 3).
 #[derive(Debug, Clone, Copy)]

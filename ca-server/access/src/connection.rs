@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
+use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::svid::x509::{Usage, VerifiedX509Svid, X509SvidError};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::network::ConnectionPeer;
@@ -118,6 +119,13 @@ impl ConnectionIdentity {
             UnresolvedCaller::Caller(_) => None,
             UnresolvedCaller::Svid(svid, _) => Some(svid.validity.not_after),
         }
+    }
+
+    /// Returns true if the caller presented a valid SVID with an ML-DSA key.
+    #[must_use]
+    pub fn is_post_quantum(&self) -> bool {
+        matches!(&self.unresolved_caller, UnresolvedCaller::Svid(svid, _)
+            if KeyAlgorithm::from_spki(&svid.public_key_spki) == Some(KeyAlgorithm::MlDsa65))
     }
 
     /// Returns the caller's SVID, if it verified.

@@ -175,7 +175,7 @@ impl X509PopSettings {
                 let svid = trust.verify(chain, now, Usage::Either);
                 let svid = svid.map_err(|error| refused(&error.to_string()))?;
                 let agent_id = exchange.agent_id(trust_domain, &svid.spiffe_id)?;
-                let anchors = trust.bundle().x509.iter();
+                let anchors = trust.bundle().all_x509_authorities();
                 let anchors: Vec<_> = anchors
                     .map(|anchor| CertificateDer::from(&*anchor.certificate))
                     .collect();

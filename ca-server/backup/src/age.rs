@@ -1,4 +1,4 @@
-//! The [age](https://age-encryption.org/v1) file format, used with X25519 recipients for backups and with a passphrase
+//! The [age](https://age-encryption.org/v1) file format, used with public keys for backups and with a passphrase
 //! for key files. This module adds input limits and specific error messages to the `age` crate.
 //!
 //! `age` obtains file keys and nonces from the operating system instead of the host's `Entropy`, and adds a header
@@ -12,7 +12,7 @@ mod stream;
 
 pub use self::error::AgeError;
 pub(crate) use self::keys::encryptor;
-pub use self::keys::{AgeIdentity, AgeKeyError, AgeRecipient};
+pub use self::keys::{AgeIdentity, AgeKeyError, AgeRecipient, check_not_mixed};
 pub use self::stream::Decryptor;
 
 #[cfg(test)]

@@ -129,7 +129,7 @@ impl BackupSource {
         recipients: &[AgeRecipient],
         is_complete: bool,
     ) -> Option<command::Body> {
-        let recipients: Vec<String> = recipients.iter().map(ToString::to_string).collect();
+        let recipients: Vec<String> = recipients.iter().map(AgeRecipient::fingerprint).collect();
         if self.consensus.read(State::format_version) < FORMAT_EPOCHS {
             tracing::warn!(
                 ?recipients,

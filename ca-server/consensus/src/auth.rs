@@ -25,8 +25,9 @@ pub trait PeerAuth: Send + Sync + fmt::Debug {
         false
     }
 
-    /// Increases when this member's certificate or trusted keys change, which triggers reconnection.
-    fn credentials_version(&self) -> u64 {
+    /// Increases when this member's certificate or trusted keys change, or `node` retires a key, which triggers
+    /// reconnection.
+    fn credentials_version(&self, _node: NodeId) -> u64 {
         0
     }
 

@@ -341,6 +341,14 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.peers.log_conflicts().current()
     }
 
+    /// Suspends this member for a few seconds, as if `member` had reported committed entries that the leader lacks.
+    pub fn report_log_conflict(&self, member: NodeId) {
+        if let Some(leader) = self.leader() {
+            let conflicts = self.0.peers.log_conflicts();
+            conflicts.record_report(LogConflict { member, leader });
+        }
+    }
+
     /// Returns the number of members whose state differs from the local state at the same log index.
     #[must_use]
     pub fn diverged_member_count(&self) -> usize {

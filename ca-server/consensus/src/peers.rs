@@ -401,7 +401,7 @@ impl PeerClients {
         let mut channels = self.0.channels.lock();
         let (address, changes) = (
             self.addresses().address_of(to),
-            self.0.auth.credentials_version(),
+            self.0.auth.credentials_version(to.node),
         );
         let is_current = |one: &&PeerConnection| one.address == address && one.changes == changes;
         let channel = match channels.get(&(to.node, lane)).filter(is_current) {

@@ -41,7 +41,9 @@ pub type InstanceId = [u8; 16];
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PeerRefusal {
     /// The certificate does not match the claimed node ID.
-    #[error("the certificate does not belong to member {node}")]
+    #[error(
+        "the certificate does not belong to member {node}, or that member has since renewed its key"
+    )]
     NotAuthorized {
         /// The claimed node ID.
         node: NodeId,

@@ -36,6 +36,8 @@ pub struct ServedVersion {
     pub bundle_sequence: u64,
     /// The position up to which the agent holds no SVIDs from tainted authorities, or `None` if it may still hold some.
     pub taint_cleared_up_to: Option<StatePosition>,
+    /// Whether the agent authenticated the stream with an ML-DSA SVID.
+    pub post_quantum: bool,
 }
 
 /// Collects acknowledgements and proposes them in batches.
@@ -71,6 +73,7 @@ impl AcknowledgementQueue {
                 streams: true,
                 version: short(&begin.version, VERSION_MAX),
                 host: host_name(begin),
+                post_quantum: served.post_quantum,
                 replaced_sequence: served
                     .taint_cleared_up_to
                     .map_or(0, StatePosition::to_sequence_number),
@@ -193,6 +196,7 @@ impl PendingAcknowledgements {
                 };
                 has_replaced
                     || new.sequence > known
+                    || new.post_quantum != node.post_quantum
                     || (!new.version.is_empty()
                         && (new.version != node.agent_version
                             || new.host != node.host
@@ -253,6 +257,7 @@ mod tests {
             let acknowledgements = AcknowledgementQueue::default();
             acknowledgements.record_bundle_polled(&agent("a"), 5);
             let served = ServedVersion {
+                post_quantum: false,
                 bundle_sequence: 5,
                 taint_cleared_up_to: None,
             };

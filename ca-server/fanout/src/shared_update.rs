@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use mintmark_identity::cluster_trust::ClusterAuthorities;
+use mintmark_proto::convert::bundle::post_quantum_root;
 use mintmark_proto::mintmark::agent::v1 as wire;
+use mintmark_proto::mintmark::state::v1::PqMode;
 use mintmark_queries::affected_agents::Urgency;
 use mintmark_queries::privileged_ids::{PrivilegedIds, may_outdate_privileged_ids, privileged_ids};
 use mintmark_queries::renewal_pace::announced_spread;
@@ -31,13 +33,18 @@ impl SharedUpdate {
             Some(previous) => previous.bundle.clone(),
             None => bundle(state).map(Arc::new),
         };
-        let tainted: Vec<_> = state.all_authorities().filter(|one| one.tainted).collect();
-        let spreads = tainted.iter().map(|one| {
+        // Agents match taints against the key ID of an SVID's issuer, and an ML-DSA root has its own.
+        let mut tainted = Vec::new();
+        for one in state.all_authorities().filter(|one| one.tainted) {
+            tainted.push((one.id.clone(), one));
+            tainted.extend(post_quantum_root(one).map(|root| (root.id().to_owned(), one)));
+        }
+        let spreads = tainted.iter().map(|(id, one)| {
             // The spread of a manual taint follows the number of SVIDs, and each change would wake every stream.
             let mut known = previous.iter().flat_map(|previous| &previous.taint_spreads);
-            let known = known.find(|known| known.authority_id == one.id).cloned();
+            let known = known.find(|known| known.authority_id == *id).cloned();
             known.unwrap_or_else(|| wire::TaintSpread {
-                authority_id: one.id.clone(),
+                authority_id: id.clone(),
                 seconds: announced_spread(state, one).as_secs(),
             })
         });
@@ -45,7 +52,7 @@ impl SharedUpdate {
             trust,
             bundle,
             taint_spreads: spreads.collect(),
-            tainted: tainted.iter().map(|one| one.id.clone()).collect(),
+            tainted: tainted.into_iter().map(|(id, _)| id).collect(),
             defaults: defaults(state),
             privileged_ids,
         }
@@ -126,7 +133,8 @@ fn defaults(state: &State) -> Option<wire::Defaults> {
     Some(wire::Defaults {
         x509_svid_ttl_seconds: settings.x509_svid_ttl_seconds,
         jwt_svid_ttl_seconds: settings.jwt_svid_ttl_seconds,
-        pq: settings.pq,
+        // Agents of release 0.4 would read `full` as `off`. Newer agents learn about it from the bundle.
+        pq: settings.pq().min(PqMode::Hybrid).into(),
         servers: addresses.filter(|address| !address.is_empty()).collect(),
         trust_domain_key_pin: state
             .trust_domain_key()

@@ -30,6 +30,9 @@ use super::pollers::spawn_poll_recorder;
 use super::settings::{BundleEndpointConfig, FederationSettings};
 use crate::web_certificate::{WebCertificateOptions, spawn_web_certificate};
 
+/// Appended to the endpoint's path for the bundle with ML-DSA roots, which older partners would reject as a whole.
+const POST_QUANTUM_SUFFIX: &str = "/post-quantum";
+
 /// The handles that the endpoint needs.
 #[derive(Clone)]
 pub struct BundleEndpointServer {
@@ -109,25 +112,37 @@ fn router(server: BundleEndpointServer, polls: mpsc::Sender<IpAddr>, url: &Endpo
     let path = path.map(|address| address.path().split('?').next().unwrap_or("/").to_owned());
     let path = path.unwrap_or_else(|_| "/".to_owned());
     Router::new().fallback(move |request: Request| async move {
-        let is_here = ["/", &path].contains(&request.uri().path());
+        let Some(with_ml_dsa) = includes_ml_dsa(&path, request.uri().path()) else {
+            return StatusCode::NOT_FOUND.into_response();
+        };
         match *request.method() {
-            _ if !is_here => StatusCode::NOT_FOUND.into_response(),
             Method::GET => {
                 if let Some(address) = client_address(&request) {
                     // Dropping the poll is safe if the queue is full, because the queued polls will be recorded
                     // shortly.
                     let _ = polls.try_send(address);
                 }
-                show(&server)
+                show(&server, with_ml_dsa)
             }
             // HEAD requests come from health checks, so they do not count as polls.
-            Method::HEAD => show(&server),
+            Method::HEAD => show(&server, with_ml_dsa),
             _ => {
                 let allowed = [(header::ALLOW, "GET, HEAD")];
                 (StatusCode::METHOD_NOT_ALLOWED, allowed).into_response()
             }
         }
     })
+}
+
+/// Returns whether the bundle at the `requested` path has the ML-DSA roots, or `None` if nothing is served there.
+fn includes_ml_dsa(configured: &str, requested: &str) -> Option<bool> {
+    if ["/", configured].contains(&requested) {
+        return Some(false);
+    }
+    let base = requested.strip_suffix(POST_QUANTUM_SUFFIX)?;
+    ["", configured.trim_end_matches('/')]
+        .contains(&base)
+        .then_some(true)
 }
 
 fn client_address(request: &Request) -> Option<IpAddr> {
@@ -137,7 +152,7 @@ fn client_address(request: &Request) -> Option<IpAddr> {
     }
 }
 
-fn show(server: &BundleEndpointServer) -> Response {
+fn show(server: &BundleEndpointServer, with_ml_dsa: bool) -> Response {
     let bundle = server.consensus.read(|state| state.trust_bundle());
     let bundle = bundle.filter(|bundle| !bundle.is_empty());
     match bundle {
@@ -146,7 +161,11 @@ fn show(server: &BundleEndpointServer) -> Response {
                 (header::CONTENT_TYPE, "application/json"),
                 (header::CACHE_CONTROL, "no-cache"),
             ];
-            (headers, bundle.to_document()).into_response()
+            let document = match with_ml_dsa {
+                true => bundle.to_post_quantum_document(),
+                false => bundle.to_classical_document(),
+            };
+            (headers, document).into_response()
         }
         _ => {
             let text = "This server may be out of date. Retry later, or use another server.\n";
@@ -180,6 +199,23 @@ mod tests {
         assert!(!suites.is_empty());
         for suite in suites {
             assert!(CIPHER_SUITES.contains(&suite.as_str()), "{suite}");
+        }
+    }
+
+    #[test]
+    fn ml_dsa_roots_are_served_only_under_their_own_path() {
+        for (requested, expected) in [
+            ("/", Some(false)),
+            ("/bundle/", Some(false)),
+            ("/post-quantum", Some(true)),
+            ("/bundle/post-quantum", Some(true)),
+            ("/other/post-quantum", None),
+        ] {
+            assert_eq!(
+                includes_ml_dsa("/bundle/", requested),
+                expected,
+                "{requested}"
+            );
         }
     }
 }

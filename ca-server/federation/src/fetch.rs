@@ -171,8 +171,8 @@ impl BundleFetcher {
                 Ok(EndpointTrust::Web(Some(roots)))
             }
             EndpointProfile::HttpsSpiffe(id) => {
-                let endpoint_trust_bundle =
-                    endpoint_trust_bundle.filter(|bundle| !bundle.x509.is_empty());
+                let endpoint_trust_bundle = endpoint_trust_bundle
+                    .filter(|bundle| bundle.all_x509_authorities().next().is_some());
                 let endpoint_trust_bundle = endpoint_trust_bundle
                     .ok_or_else(|| FetchError::NoBundle(id.trust_domain().clone()))?;
                 let policy = BundleTrustPolicy {

@@ -20,7 +20,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, RecordBundleFetch, Refusal, comm
 use mintmark_runtime::backoff::random_fraction;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-use mintmark_state::{FORMAT_GUARDS, State, limit_skipped_keys};
+use mintmark_state::{FORMAT_GUARDS, FORMAT_POST_QUANTUM, State, limit_skipped_keys};
 use thiserror::Error;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -72,6 +72,7 @@ struct FetchTarget {
     problem: String,
     /// The recorded skipped keys, or `None` if the cluster's format cannot record them.
     skipped_keys: Option<Vec<String>>,
+    can_store_ml_dsa: bool,
 }
 
 impl FetchTarget {
@@ -95,6 +96,7 @@ impl FetchTarget {
             problem: record.problem.clone(),
             skipped_keys: (state.format_version() >= FORMAT_GUARDS)
                 .then(|| record.skipped_keys.clone()),
+            can_store_ml_dsa: state.format_version() >= FORMAT_POST_QUANTUM,
         })
     }
 }
@@ -151,6 +153,11 @@ impl BundleRefresher {
         // replace it.
         let bundle = &Bundle {
             sequence: fetched.bundle.sequence.or(stored_sequence),
+            // During an upgrade, the classical roots must keep rotating.
+            post_quantum: match target.can_store_ml_dsa {
+                true => fetched.bundle.post_quantum.clone(),
+                false => Vec::new(),
+            },
             ..fetched.bundle.clone()
         };
         let recorded_keys = target.skipped_keys.as_ref();

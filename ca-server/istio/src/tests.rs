@@ -343,6 +343,30 @@ async fn invalid_requests_and_api_failures_name_their_cause() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn proxies_get_only_classical_certificates_from_a_post_quantum_cluster() {
+    let mesh = TestMesh::new().await;
+    mesh.cluster.enable_post_quantum().await;
+    let web = mesh.fetch(ZTUNNEL_1, WEB, DAY).await;
+    let db = mesh.fetch(ZTUNNEL_2, DB, DAY).await;
+    assert!(web.accepts(&db, mesh.now()) && db.accepts(&web, mesh.now()));
+    // An ML-DSA-65 public key has 1,952 bytes.
+    assert!(
+        web.roots
+            .roots
+            .iter()
+            .all(|root| root.subject_public_key_info.len() < 100)
+    );
+
+    mesh.cluster.require_post_quantum("web").await;
+    for token in [ZTUNNEL_1, SIDECAR] {
+        let message = message((token == ZTUNNEL_1).then_some(WEB), DAY);
+        let refused = mesh.send("prod", token, &message).await.unwrap_err();
+        assert_contains(&refused.to_string(), "cannot enforce");
+    }
+    mesh.fetch(ZTUNNEL_2, DB, DAY).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn replacing_the_root_never_breaks_proxies_that_renew_at_half_life() {
     /// Half of it is longer than the delay for Pod Certificates.
     const TTL: i64 = 600;

@@ -90,7 +90,12 @@ impl PodCertificateError {
     fn may_pass(&self) -> bool {
         match self {
             Self::PodGone | Self::Api(_) => true,
-            Self::Issue(error) => !matches!(error, IssueError::PodTtlTooShort { .. }),
+            Self::Issue(error) => !matches!(
+                error,
+                IssueError::PodTtlTooShort { .. }
+                    | IssueError::WrongKeyType(_)
+                    | IssueError::RequirementNotEnforceable
+            ),
             Self::NoEntry { .. } | Self::AgentBanned(_) | Self::OldKubelet => false,
         }
     }

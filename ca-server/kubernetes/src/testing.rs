@@ -6,10 +6,11 @@ use std::time::Duration;
 use mintmark_k8s::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_k8s::{KubernetesAccess, KubernetesClient};
 use mintmark_proto::mintmark::raft::v1::{
-    AttestNode, BanAgent, CreateEntries, DeleteEntries, RaiseFormat, ReplaceAuthorities,
-    RevokeAuthority, TaintAuthority, actor, command,
+    AttestNode, BanAgent, ChangeSettings, CreateEntries, DeleteEntries, RaiseFormat,
+    ReplaceAuthorities, RevokeAuthority, TaintAuthority, UpdateEntries, actor, command,
+    update_entries,
 };
-use mintmark_proto::mintmark::state::v1::{AuthorityKind, Entry, Selector};
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, Entry, PqMode, Selector};
 use mintmark_runtime::job_failures::JobFailures;
 use mintmark_runtime::testing::MemoryHost;
 use mintmark_signer::testing::{START_TIME, TestSigner, new_csr};
@@ -61,6 +62,47 @@ impl TestCluster {
         let format = FORMAT_NEWEST;
         let raise = command::Body::RaiseFormat(RaiseFormat { format });
         assert_eq!(self.server.apply(raise).await.detail, "");
+    }
+
+    /// Sets `--pq full`, and waits until an ML-DSA authority is active.
+    pub async fn enable_post_quantum(&self) {
+        let consensus = &self.server.consensus;
+        let mut settings = consensus.read(|state| state.settings().unwrap().clone());
+        settings.set_pq(PqMode::Full);
+        let change = command::Body::ChangeSettings(ChangeSettings {
+            expected_revision: settings.revision,
+            settings: Some(settings),
+        });
+        assert_eq!(self.server.apply(change).await.detail, "");
+        let active = async {
+            while !consensus.read(|state| state.issues_post_quantum()) {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(600), active)
+            .await
+            .unwrap();
+    }
+
+    pub async fn require_post_quantum(&self, id: &str) {
+        let id = id.parse().unwrap();
+        let entry = Some(Entry {
+            key_type: "ml-dsa-65".to_owned(),
+            require_post_quantum: true,
+            ..self
+                .server
+                .consensus
+                .read(|state| Entry::from(state.entry(&id).unwrap()))
+        });
+        let updates = vec![update_entries::Update {
+            entry,
+            expected_revision: 0,
+        }];
+        let updated = self
+            .server
+            .apply(command::Body::UpdateEntries(UpdateEntries { updates }))
+            .await;
+        assert_eq!(updated.items.first().unwrap().detail, "");
     }
 
     /// Waits for a warning about the object with this name, and returns its message.

@@ -13,13 +13,13 @@ use mintmark_identity::rotation::{
 };
 use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 use mintmark_records::authority::IMPORT_LEAD_TIME;
 pub use mintmark_records::authority::{import_due_at, is_private_key_needed};
 pub use mintmark_state::ROTATED_KINDS;
 use mintmark_state::{
-    DataKeyStep, State, authority_validity, has_outdated_jwt_key_type, missing_acknowledgements,
-    next_data_key_step,
+    DataKeyStep, State, authority_validity, has_outdated_jwt_key_type, matches_post_quantum_mode,
+    missing_acknowledgements, next_data_key_step,
 };
 
 use crate::compromise::{must_revoke, overdue_servers};
@@ -221,7 +221,6 @@ fn plan_kind(
     now: Timestamp,
 ) -> Option<RotationStep> {
     let settings = state.settings()?;
-    let hybrid = kind == AuthorityKind::X509 && settings.pq() == PqMode::Hybrid;
     // Replace any keys that a removed server received before its removal, since it may have kept them.
     let is_outdated = |authority: &Authority| {
         // A restored successor may be the only authority that partners still trust, so it is activated before being
@@ -233,7 +232,7 @@ fn plan_kind(
         let is_exposed =
             state.may_authority_key_be_exposed(authority) || must_revoke(state, authority);
         let is_known = is_exposed && !is_needed_by_partners && !is_imported;
-        authority.hybrid != hybrid
+        !matches_post_quantum_mode(settings, authority)
             || is_known
             || has_outdated_jwt_key_type(settings, authority)
             || state.should_replace_authority(authority)

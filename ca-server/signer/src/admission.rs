@@ -1,13 +1,16 @@
 //! Issues the credentials of a joining server: its peer certificate, and the data key wrapped to its vault.
 //!
 //! Both credentials are issued for the keys in the server's committed record, so they can be created only after
-//! `apply()` has admitted the server and recorded the admission in the audit log.
+//! `apply()` has admitted the server and recorded the admission in the audit log. A server also certifies its own next
+//! peer key here, as part of the command that records it.
 
 use std::sync::Arc;
 
+use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_identity::svid::x509::peer_certificate::PeerName;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::mintmark::raft::v1::RenewPeerKey;
 use mintmark_proto::mintmark::state::v1::WrappedDataKey;
 use mintmark_state::State;
 
@@ -61,7 +64,7 @@ impl AdmissionKeys {
             let server = state
                 .server(node_id)
                 .filter(|server| server.peer_spki_sha256 == peer_key.spki_sha256())
-                .filter(|server| !server.leaving)
+                .filter(|server| !server.leaving && server.peer_key_renewal.is_none())
                 .ok_or(KeyringError::NotAdmitted { node_id })?;
             Ok::<_, KeyringError>((self.draft(state)?, server.vault_public_key.clone()))
         })?;
@@ -76,12 +79,41 @@ impl AdmissionKeys {
         };
         let key = self.0.trust_domain_key(&draft.key)?;
         Ok(ServerCredentials {
-            peer_certificate: key.certify_peer(&name, peer_key.public_key_spki(), entropy)?,
+            peer_certificate: key.certify_peer(&name, peer_key.public_key_spki(), 0, entropy)?,
             cluster_id: draft.cluster_id,
             epoch: draft.epoch,
             trust_domain: name.trust_domain,
             trust_domain_key_certificate: draft.key.certificate,
             wrapped_data_key,
+        })
+    }
+
+    /// Certifies this server's next peer key, and returns the command that records it.
+    ///
+    /// # Errors
+    /// If this server is not a member, or is sealed.
+    pub fn renew_own_key(&self, peer_key: &VerifiedCsr) -> Result<RenewPeerKey, KeyringError> {
+        let node_id = self.0.node_id();
+        let (draft, last) = self.0.consensus.read(|state| {
+            let server = state
+                .server(node_id)
+                .ok_or(KeyringError::NotAdmitted { node_id })?;
+            Ok::<_, KeyringError>((self.draft(state)?, server.peer_key_renewal.clone()))
+        })?;
+        let generation = last.unwrap_or_default().generation.saturating_add(1);
+        let name = PeerName {
+            trust_domain: draft.trust_domain,
+            epoch: draft.epoch,
+            node_id,
+        };
+        let key = self.0.trust_domain_key(&draft.key)?;
+        let spki = peer_key.public_key_spki();
+        Ok(RenewPeerKey {
+            generation,
+            spki_sha256: peer_key.spki_sha256().to_vec(),
+            certificate: key.certify_peer(&name, spki, generation, &*self.0.host.entropy)?,
+            post_quantum: KeyAlgorithm::from_spki(spki) == Some(KeyAlgorithm::MlDsa65),
+            trust_domain_key_pin: key.pin()?.to_vec(),
         })
     }
 

@@ -22,10 +22,11 @@ use mintmark_consensus::{ClockOffset, Consensus};
 use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_uuid;
-use mintmark_identity::entry::EntryId;
+use mintmark_identity::entry::{EntryId, KeyType};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::{Audience, JwtClaims, JwtIssueError};
 use mintmark_identity::svid::x509::authority::CaCertificateError;
+use mintmark_identity::svid::x509::csr::AllowedKeyType;
 use mintmark_identity::svid::x509::prepare::ProfileError;
 use mintmark_identity::svid::x509::verify::X509SvidVerifier;
 use mintmark_identity::svid::x509::{CaCertificate, Serial, VerifiedCsr};
@@ -78,6 +79,18 @@ pub enum IssueError {
         /// Expiry of the authority.
         not_after: Timestamp,
     },
+    /// The CSR's key is not of the entry's type.
+    #[error(
+        "the entry has key type {0}, but the CSR has a key of another type; upgrade or configure the requester to \
+         generate {0} keys, or change the entry's `key_type`"
+    )]
+    WrongKeyType(KeyType),
+    /// Kubelets and mesh proxies receive the classical roots, whatever the entry specifies.
+    #[error(
+        "the entry has `require_post_quantum`, which Pod Certificates and Istio cannot enforce; use the Workload API \
+         in the pod"
+    )]
+    RequirementNotEnforceable,
     /// The entry for an exchanged token was deleted or changed.
     #[error("the entry for this token was just deleted or changed: get a new token")]
     TokenExchangeEntryGone,
@@ -99,6 +112,12 @@ pub enum IssueError {
     /// The active authority of this kind is tainted or expired, and the next authority is not active yet.
     #[error("no authority of kind {0} is available for signing")]
     NoAuthority(&'static str),
+    /// The CSR has an ML-DSA key, which only an ML-DSA root certifies.
+    #[error(
+        "the CSR has an ML-DSA-65 key, but the active authority has no ML-DSA root; use another key type, or run \
+         `mintmark cluster settings --pq full` and wait for the next authority to become active"
+    )]
+    NoPostQuantumAuthority,
     #[error("cannot use the authority's key")]
     Keyring(#[from] KeyringError),
     /// The active authority's certificate does not parse.
@@ -139,7 +158,7 @@ pub struct SvidIssuer {
     keyring: Arc<Keyring>,
     batcher: IntentBatcher,
     /// Certificates of X.509 authorities, parsed.
-    authorities: Mutex<BTreeMap<String, Arc<CaCertificate>>>,
+    authorities: Mutex<Vec<Arc<CaCertificate>>>,
 }
 
 /// Size of the cache of parsed certificates, enough for the active and previous authorities.
@@ -153,7 +172,7 @@ impl SvidIssuer {
             consensus: keyring.consensus.clone(),
             keyring,
             batcher,
-            authorities: Mutex::new(BTreeMap::new()),
+            authorities: Mutex::default(),
         }
     }
 
@@ -384,8 +403,18 @@ impl SvidIssuer {
     }
 
     fn prepare_x509(&self, request: &X509Request) -> Result<PreparedX509, IssueError> {
-        let (mut resolved, active) =
-            self.resolve(&request.subject, SvidForm::X509, AuthorityKind::X509)?;
+        let is_ml_dsa = request.csr.key_type() == AllowedKeyType::MlDsa65;
+        let (mut resolved, active) = self.resolve(
+            &request.subject,
+            SvidForm::X509,
+            AuthorityKind::X509,
+            is_ml_dsa,
+        )?;
+        if active.certificate.is_empty() {
+            // A mismatch with the entry is the more useful error.
+            resolved.check_key(&request.csr)?;
+            return Err(IssueError::NoPostQuantumAuthority);
+        }
         // An upstream CA may have issued a certificate that outlives the authority.
         resolved.validity = resolved.validity.intersection(active.validity);
         let authority = self.parsed(&active)?;
@@ -401,7 +430,7 @@ impl SvidIssuer {
 
     fn prepare_jwt(&self, request: &JwtRequest) -> Result<PreparedJwt, IssueError> {
         let (resolved, active) =
-            self.resolve(&request.subject, SvidForm::Jwt, AuthorityKind::Jwt)?;
+            self.resolve(&request.subject, SvidForm::Jwt, AuthorityKind::Jwt, false)?;
         let jti = resolved
             .include_jti
             .then(|| draw_uuid(self.host.entropy.as_ref()));
@@ -426,6 +455,7 @@ impl SvidIssuer {
         subject: &SvidSubject,
         form: SvidForm,
         kind: AuthorityKind,
+        is_ml_dsa: bool,
     ) -> Result<(ResolvedSubject, ActiveAuthority), IssueError> {
         let now = self.host.clock.now();
         let node_id = self.keyring.node_id();
@@ -439,7 +469,7 @@ impl SvidIssuer {
             let resolved = subject.resolve(state, form, now)?;
             Ok::<_, IssueError>((
                 resolved,
-                StoredAuthority::in_state(state, kind, node_id, now)?,
+                StoredAuthority::in_state(state, kind, is_ml_dsa, node_id, now)?,
             ))
         })?;
         Ok((resolved, found.open(&self.keyring)?))
@@ -447,8 +477,10 @@ impl SvidIssuer {
 
     fn parsed(&self, active: &ActiveAuthority) -> Result<Arc<CaCertificate>, IssueError> {
         let mut cache = self.authorities.lock();
-        let id = &active.issuing_authority.authority_id;
-        if let Some(authority) = cache.get(id) {
+        if let Some(authority) = cache
+            .iter()
+            .find(|one| one.certificate_der() == active.certificate)
+        {
             return Ok(Arc::clone(authority));
         }
         let parsed = CaCertificate::parse(&active.certificate).map_err(IssueError::Authority)?;
@@ -456,7 +488,7 @@ impl SvidIssuer {
         if cache.len() >= AUTHORITIES_MAX {
             cache.clear();
         }
-        cache.insert(id.clone(), Arc::clone(&parsed));
+        cache.push(Arc::clone(&parsed));
         Ok(parsed)
     }
 }
@@ -483,6 +515,7 @@ impl StoredAuthority {
     fn in_state(
         state: &State,
         kind: AuthorityKind,
+        is_ml_dsa: bool,
         node_id: u64,
         now: Timestamp,
     ) -> Result<Self, IssueError> {
@@ -492,10 +525,14 @@ impl StoredAuthority {
             .filter(|authority| state.is_signing_authority(&authority.id, now))
             .ok_or(IssueError::NoAuthority(authority_kind_name(kind)))?;
         let issuer = &state.settings().ok_or(IssueError::NotReady)?.jwt_issuer;
+        let (certificate, intermediates) = match is_ml_dsa {
+            true => (&authority.post_quantum_certificate, Vec::new()),
+            false => (&authority.certificate, intermediates(authority)),
+        };
         Ok(Self {
             id: authority.id.clone(),
-            certificate: authority.certificate.clone(),
-            intermediates: intermediates(authority),
+            certificate: certificate.clone(),
+            intermediates,
             validity: authority_validity(authority),
             jwt_issuer: (!issuer.is_empty()).then(|| issuer.clone()),
             record: SealedRecord::find(state, node_id, &authority_record_name(authority))?,

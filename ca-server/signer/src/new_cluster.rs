@@ -43,7 +43,7 @@ pub fn generate_cluster_keys(
         node_id: 1,
     };
     let key = TrustDomainKey::generate(trust_domain, entropy)?;
-    let peer_certificate = key.certify_peer(&name, peer_key.public_key_spki(), entropy)?;
+    let peer_certificate = key.certify_peer(&name, peer_key.public_key_spki(), 0, entropy)?;
     let data_key = DataKey::generate(&cluster_id, 1, entropy);
     let (log_key, log_record) = generate_log_key(trust_domain, name.epoch, &data_key, entropy)?;
     let wrapped_data_key = data_key.wrap(name.node_id, vault_key, entropy)?;

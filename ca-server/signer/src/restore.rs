@@ -74,7 +74,7 @@ impl RestoredKeys {
         };
         let data_keys = self.data_keys(state);
         let key = restored_trust_domain_key(state, &data_keys)?;
-        let certificate = key.certify_peer(&name, peer_key.public_key_spki(), entropy)?;
+        let certificate = key.certify_peer(&name, peer_key.public_key_spki(), 0, entropy)?;
         let wrap = |key: &DataKey| key.wrap(node_id, self.vault.public_key(), entropy);
         let wrapped = data_keys.iter().map(wrap).collect::<Result<_, _>>()?;
         Ok((certificate, wrapped))

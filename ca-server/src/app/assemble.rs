@@ -42,7 +42,7 @@ use super::issuance_monitor::IssuanceMonitor;
 use super::jobs::OwnServerRecord;
 use super::listeners::{ClientListeners, ServeOptions, api_tls};
 use super::own_svid_renewal::{OwnSvidTarget, keep_own_svid_fresh};
-use super::peer_credentials::update_peer_credentials;
+use super::peer_credentials::PeerCredentialsJob;
 use super::peer_tls::PeerTls;
 use super::startup::ServerStartup;
 use super::{RunningServer, detection, jobs, kek, sinks};
@@ -243,9 +243,16 @@ fn start_cluster_jobs(
     let data_dir = config.data_dir.clone();
     let job = watch_upstream(rotation(), server.job_failures.clone(), data_dir, stop());
     tasks.spawn("upstream authority", job);
-    let (host, files) = (server.host.clone(), Arc::clone(identity_files));
-    let job = update_peer_credentials(host, consensus(), files, peers.clone(), stop());
-    tasks.spawn("peer certificate", job);
+    let job = PeerCredentialsJob {
+        host: server.host.clone(),
+        consensus: consensus(),
+        identity_files: Arc::clone(identity_files),
+        peers: peers.clone(),
+        signer: server.signer.admission.clone(),
+        failures: server.job_failures.clone(),
+        next_key: None,
+    };
+    tasks.spawn("peer certificate", job.run(stop()));
     reconcile::start_reconciling_members(consensus(), tasks);
     format::start_format_upgrade_job(consensus(), tasks);
     let (fatal, kek_fault) = mpsc::channel(1);

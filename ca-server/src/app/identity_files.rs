@@ -2,6 +2,9 @@
 //!
 //! The data directory belongs to one server and one trust domain. The peer key is stored outside it, in the keys
 //! directory, readable only by its owner. A directory that belongs to another server is never modified.
+//!
+//! Each renewed peer key has its own file, which is never overwritten. The saved certificate selects the key, so a single
+//! write switches both, and an older copy of the data directory still finds its key.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,13 +13,14 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mintmark_identity::entropy::{Entropy, draw_bytes};
-use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
+use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey, spki_sha256};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_identity::svid::x509::certificate::Certificate;
+use mintmark_identity::svid::x509::peer_certificate::peer_key_generation;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_runtime::csr::signing_request;
 use mintmark_runtime::disk::{Disk, DiskLock, MODE_DIRECTORY, MODE_SECRET};
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde::{Deserialize, Serialize};
 
 use super::error::StartError;
@@ -27,6 +31,8 @@ const FORMAT: u32 = 1;
 const LOCK_FILE: &str = "server.lock";
 const IDENTITY_FILE: &str = "server.json";
 const PEER_KEY_FILE: &str = "peer.key";
+/// Followed by the SHA-256 of the public key.
+const RENEWED_KEY_PREFIX: &str = "peer.key.";
 const VAULT_FILE: &str = "vault.key";
 const RAFT_FOLDER: &str = "raft";
 
@@ -157,11 +163,12 @@ pub fn delete_former_membership(
 ) -> io::Result<()> {
     delete_content(disk, data_dir, IDENTITY_FILE)?;
     let identity = data_dir.join(IDENTITY_FILE);
-    for file in [
-        identity,
-        keys_dir.join(PEER_KEY_FILE),
-        keys_dir.join(VAULT_FILE),
-    ] {
+    let mut renewed = disk.list(keys_dir).unwrap_or_default();
+    renewed.retain(|name| name.starts_with(RENEWED_KEY_PREFIX));
+    let keys = [PEER_KEY_FILE, VAULT_FILE]
+        .into_iter()
+        .chain(renewed.iter().map(String::as_str));
+    for file in std::iter::once(identity).chain(keys.map(|name| keys_dir.join(name))) {
         match disk.remove_file(&file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -360,11 +367,11 @@ impl IdentityFiles {
                 return Err(damaged(&path, problem));
             }
         }
-        let own = member.key_and_peer_certificates().map(|(_, own)| own);
+        let own = self.own_certificate();
         // There is no peer certificate yet if the first start was interrupted.
-        let Some(own) = own.filter(|own| !own.is_empty()) else {
+        if own.is_empty() {
             return Ok(());
-        };
+        }
         let certificate = Certificate::parse(&own)
             .map_err(|error| damaged(&self.data_dir.join(IDENTITY_FILE), &error.to_string()))?;
         let key = self.peer_key()?;
@@ -378,28 +385,77 @@ impl IdentityFiles {
         })
     }
 
+    fn own_certificate(&self) -> Vec<u8> {
+        let both = self
+            .membership()
+            .and_then(ClusterMembership::key_and_peer_certificates);
+        both.unwrap_or_default().1
+    }
+
     /// Loads or generates the key that identifies this server to its peers.
     ///
     /// # Errors
     /// Fails if the key cannot be read or written, is invalid, or is readable by others.
     pub fn peer_key(&self) -> Result<PeerKey, StartError> {
-        let path = self.keys.join(PEER_KEY_FILE);
-        if let Some(pkcs8) = read_optional(&*self.disk, &path)? {
-            let exposed = self.disk.mode_if_exposed(&path);
-            if let Some(mode) = exposed.map_err(|error| damaged(&path, &error.to_string()))? {
-                let problem = format!("its mode is {mode:o}; it must be 0600");
-                return Err(damaged(&path, &problem));
+        self.peer_key_for(&self.own_certificate())
+    }
+
+    /// Returns the renewed key that belongs to `certificate`, or else the server's first key.
+    pub(super) fn peer_key_for(&self, certificate: &[u8]) -> Result<PeerKey, StartError> {
+        if let Ok(certificate) = Certificate::parse(certificate) {
+            let path = self.renewed_key_file(certificate.parts.tbs.spki);
+            if let Some(key) = self.read_key(&path)? {
+                return Ok(key);
             }
-            return PeerKey::new(SecretBytes::from(pkcs8))
-                .ok_or_else(|| damaged(&path, "it is not a P-256 key"));
+            if peer_key_generation(&certificate) > 0 {
+                let problem = "it is missing: the keys directory is older than the data directory, or belongs to \
+                     another server; restore the file, or remove the server from the cluster and join it again";
+                return Err(damaged(&path, problem));
+            }
         }
-        let make = || {
-            let key = SigningKey::generate(KeyAlgorithm::EcP256).ok()?;
-            PeerKey::new(SecretBytes::from(key.to_pkcs8().ok()?))
+        let path = self.keys.join(PEER_KEY_FILE);
+        if let Some(key) = self.read_key(&path)? {
+            return Ok(key);
+        }
+        let key = self.generate_key(KeyAlgorithm::EcP256)?;
+        self.write_key(&path, key)
+    }
+
+    /// Generates and saves a key for a renewal.
+    pub(super) fn add_peer_key(&self, algorithm: KeyAlgorithm) -> Result<PeerKey, StartError> {
+        let key = self.generate_key(algorithm)?;
+        self.write_key(
+            &self.renewed_key_file(key.verified_csr().public_key_spki()),
+            key,
+        )
+    }
+
+    fn renewed_key_file(&self, spki: &[u8]) -> PathBuf {
+        let hash = hex::encode(spki_sha256(spki));
+        self.keys.join(format!("{RENEWED_KEY_PREFIX}{hash}"))
+    }
+
+    fn generate_key(&self, algorithm: KeyAlgorithm) -> Result<PeerKey, StartError> {
+        PeerKey::generate(algorithm).ok_or_else(|| damaged(&self.keys, "cannot generate a key"))
+    }
+
+    fn read_key(&self, path: &Path) -> Result<Option<PeerKey>, StartError> {
+        let Some(pkcs8) = read_optional(&*self.disk, path)? else {
+            return Ok(None);
         };
-        let key = make().ok_or_else(|| damaged(&path, "cannot generate a key"))?;
+        let exposed = self.disk.mode_if_exposed(path);
+        if let Some(mode) = exposed.map_err(|error| damaged(path, &error.to_string()))? {
+            let problem = format!("its mode is {mode:o}; it must be 0600");
+            return Err(damaged(path, &problem));
+        }
+        let key = PeerKey::new(SecretBytes::from(pkcs8));
+        key.map(Some)
+            .ok_or_else(|| damaged(path, "it is not a P-256 or ML-DSA-65 key"))
+    }
+
+    fn write_key(&self, path: &Path, key: PeerKey) -> Result<PeerKey, StartError> {
         self.disk
-            .write_atomic(&path, key.pkcs8.expose(), MODE_SECRET)
+            .write_atomic(path, key.pkcs8.expose(), MODE_SECRET)
             .map_err(|source| StartError::Directory {
                 path: self.keys.clone(),
                 source,
@@ -450,7 +506,7 @@ fn read_optional(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, StartE
     }
 }
 
-/// This server's P-256 peer key, with a CSR as proof of possession.
+/// This server's peer key, with a CSR as proof of possession.
 #[derive(Debug)]
 pub struct PeerKey {
     pkcs8: SecretBytes,
@@ -462,10 +518,8 @@ impl PeerKey {
     /// Parses a key. Returns `None` if it cannot sign a CSR.
     #[must_use]
     pub fn new(pkcs8: SecretBytes) -> Option<Self> {
-        let key = KeyPair::try_from(pkcs8.expose()).ok()?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        let csr = params.serialize_request(&key).ok()?.der().to_vec();
+        let key = SigningKey::from_any_pkcs8(pkcs8.expose()).ok()?;
+        let csr = signing_request(&key, None, Vec::new()).ok()?;
         let verified = VerifiedCsr::verify(&csr).ok()?;
         Some(Self {
             pkcs8,
@@ -476,8 +530,8 @@ impl PeerKey {
 
     /// Generates a key. Returns `None` on a cryptographic library error.
     #[must_use]
-    pub fn generate() -> Option<Self> {
-        let key = SigningKey::generate(KeyAlgorithm::EcP256).ok()?;
+    pub fn generate(algorithm: KeyAlgorithm) -> Option<Self> {
+        let key = SigningKey::generate(algorithm).ok()?;
         Self::new(SecretBytes::from(key.to_pkcs8().ok()?))
     }
 

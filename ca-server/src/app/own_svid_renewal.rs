@@ -12,6 +12,7 @@ use mintmark_consensus::Consensus;
 use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_u64;
+use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::rotation::renewal_time;
 use mintmark_identity::svid::x509::X509Svid;
 use mintmark_identity::tls::BundleSource;
@@ -86,6 +87,7 @@ pub async fn keep_own_svid_fresh(
 ) {
     let mut due: Option<Timestamp> = None;
     let mut issued_by = String::new();
+    let mut is_complete = true;
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
     let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
     while schedule.next().await {
@@ -99,10 +101,13 @@ pub async fn keep_own_svid_fresh(
                 && signing.is_none_or(|signing| signing.id == issued_by)
         });
         if is_current && due.is_some_and(|due| now < due) {
+            is_complete = is_complete || renew_post_quantum(&consensus, &issuer, &target).await;
             continue;
         }
-        match renew(&issuer, &target.dns_names).await {
+        match renew(&issuer, KeyAlgorithm::EcP256, &target.dns_names).await {
             Ok((svid, authority)) => {
+                // This comes first, because the classical SVID makes the server ready.
+                is_complete = renew_post_quantum(&consensus, &issuer, &target).await;
                 let draw = draw_u64(host.entropy.as_ref());
                 due = Some(renewal_time(svid.validity(), draw));
                 issued_by.clone_from(&authority);
@@ -119,8 +124,35 @@ pub async fn keep_own_svid_fresh(
     }
 }
 
-async fn renew(issuer: &SvidIssuer, dns_names: &[String]) -> Result<(X509Svid, String), String> {
-    let key = PeerKey::generate().ok_or("cannot generate a key")?;
+/// Renews the ML-DSA SVID, or drops it if the active authority cannot issue one. Returns false if it must be retried.
+///
+/// This follows the authority instead of the setting, so that clients can still connect to learn that it was turned off.
+async fn renew_post_quantum(
+    consensus: &Consensus,
+    issuer: &SvidIssuer,
+    target: &OwnSvidTarget,
+) -> bool {
+    let is_classical = consensus.read(|state| {
+        let active = state.active_authority(AuthorityKind::X509);
+        active.is_none_or(|active| active.post_quantum_certificate.is_empty())
+    });
+    if is_classical {
+        target.own_svid.set_post_quantum(None);
+        return true;
+    }
+    renew(issuer, KeyAlgorithm::MlDsa65, &target.dns_names)
+        .await
+        .map(|(svid, _)| target.own_svid.set_post_quantum(Some(svid)))
+        .inspect_err(|error| tracing::debug!(%error, "cannot renew the server's ML-DSA SVID yet"))
+        .is_ok()
+}
+
+async fn renew(
+    issuer: &SvidIssuer,
+    algorithm: KeyAlgorithm,
+    dns_names: &[String],
+) -> Result<(X509Svid, String), String> {
+    let key = PeerKey::generate(algorithm).ok_or("cannot generate a key")?;
     let (private, csr) = key.into_parts();
     let issued = issuer
         .issue_server_svid(csr, dns_names)

@@ -3,17 +3,24 @@
 //! A peer presents a certificate that contains its node ID and is signed by the trust-domain key. The peer is accepted
 //! only if it appears in the replicated server list with the same key. An unlisted node is accepted only if its ID is
 //! newer than the list, so removed servers cannot reconnect.
+//!
+//! A server whose list may be outdated also accepts a key of a later generation than the listed one. Otherwise it could
+//! not receive the log entries that record that key.
 
 mod known_chains;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use mintmark_consensus::{Consensus, NodeId, PeerAuth};
 use mintmark_identity::clock::Clock;
 use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::secret::SecretBytes;
-use mintmark_identity::svid::x509::peer_certificate::{PeerName, verify_peer_certificate};
+use mintmark_identity::svid::x509::peer_certificate::{
+    PeerName, VerifiedPeer, verify_peer_certificate,
+};
 use mintmark_identity::svid::x509::{Usage, X509Svid};
 use mintmark_identity::tls::{
     Authorizer, SvidSource, TlsConfigError, TrustDomainKeySource, peer_client_config,
@@ -26,6 +33,9 @@ use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 
 use self::known_chains::VerifiedChainCache;
+
+/// An older state may lack a peer's current key. This is less than the time between recording a key and presenting it.
+const CURRENT_STATE_AGE_MAX: Duration = Duration::from_millis(900);
 
 /// A peer certificate and the trust-domain key certificates, in DER.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -49,6 +59,10 @@ struct Inner {
     known_chains: VerifiedChainCache,
     /// Number of credential changes.
     changes: AtomicU64,
+    /// Number of keys that each server has retired.
+    retired_keys: RwLock<BTreeMap<NodeId, u32>>,
+    /// The server and generation of the last key that was newer than a current state.
+    unrecorded_key: RwLock<Option<(NodeId, u32)>>,
     /// A client configuration that rejects every server.
     refusing: Arc<ClientConfig>,
 }
@@ -72,7 +86,6 @@ impl TrustDomainKeySource for NoIdentity {
 #[derive(Debug, Default)]
 struct OwnCredentials {
     svid: Option<Arc<X509Svid>>,
-    private_key: Option<SecretBytes>,
     certificate: Vec<u8>,
     trust_domain_keys: Arc<Vec<Vec<u8>>>,
 }
@@ -93,6 +106,8 @@ impl PeerTls {
             consensus: RwLock::default(),
             known_chains: VerifiedChainCache::default(),
             changes: AtomicU64::new(0),
+            retired_keys: RwLock::default(),
+            unrecorded_key: RwLock::default(),
             refusing: Arc::new(refusing),
         })))
     }
@@ -107,11 +122,10 @@ impl PeerTls {
         private_key: SecretBytes,
     ) -> Result<(), String> {
         let chain = vec![CertificateDer::from(peer_credentials.certificate.clone())];
-        let svid = X509Svid::new(chain, private_key.clone()).map_err(|error| error.to_string())?;
+        let svid = X509Svid::new(chain, private_key).map_err(|error| error.to_string())?;
         let mut own = self.0.own.write();
         *own = OwnCredentials {
             svid: Some(Arc::new(svid)),
-            private_key: Some(private_key),
             certificate: peer_credentials.certificate,
             trust_domain_keys: Arc::new(peer_credentials.trust_domain_certificates),
         };
@@ -119,16 +133,14 @@ impl PeerTls {
         Ok(())
     }
 
-    /// Replaces the certificates and keeps the private key.
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`Self::set_credentials`], or if no credentials have been set.
-    pub fn update_certificates(&self, peer_credentials: PeerCredentials) -> Result<(), String> {
-        let private_key = self.own().private_key.clone();
-        self.set_credentials(
-            peer_credentials,
-            private_key.ok_or("this server has no key yet")?,
-        )
+    /// Takes note of the keys that servers have retired, so that connections authenticated with them are replaced.
+    pub fn record_retired_keys(&self, state: &State) {
+        let retired = state.servers().filter_map(|server| {
+            let last = server.peer_key_renewal.as_ref()?;
+            let pending = u32::from(!last.previous_spki_sha256.is_empty());
+            Some((server.node_id, last.generation.saturating_sub(pending)))
+        });
+        *self.0.retired_keys.write() = retired.collect();
     }
 
     /// The certificates that this server presents now.
@@ -172,20 +184,63 @@ impl PeerTls {
         consensus.clone()
     }
 
-    fn counts(&self, node: NodeId, spki: &[u8]) -> bool {
-        match self.consensus() {
-            Some(consensus) => consensus.read(|state| may_speak(state, node, spki)),
-            // There is no server list before the log is open, and nothing is served after it closes.
-            None => true,
+    fn counts(&self, peer: &VerifiedPeer) -> bool {
+        // There is no server list before the log is open, and nothing is served after it closes.
+        let Some(consensus) = self.consensus() else {
+            return true;
+        };
+        let node = peer.name.node_id;
+        let is_current = has_current_state(&consensus);
+        consensus.read(|state| {
+            may_speak(state, node, &peer.public_key_spki)
+                || (!is_current && is_unrecorded(state, node, peer.generation))
+        })
+    }
+
+    /// Call this only for outgoing connections. A removed server may still have the trust-domain key, and must not be
+    /// able to suspend the cluster by connecting to it.
+    fn note_unrecorded_key(&self, peer: &VerifiedPeer) {
+        let node = peer.name.node_id;
+        let is_lost = |state: &State| {
+            is_unrecorded(state, node, peer.generation)
+                && peer.name.epoch == state.epoch()
+                && !state.may_trust_domain_key_be_exposed()
+        };
+        let current = self.consensus().filter(has_current_state);
+        if current.is_some_and(|consensus| consensus.read(is_lost)) {
+            *self.0.unrecorded_key.write() = Some((node, peer.generation));
         }
+    }
+
+    /// Returns a server that presented a key whose renewal the state lacks. Servers present only committed keys, so a
+    /// disk was reverted. That server cannot report the loss itself, because the two sides refuse each other's keys.
+    pub fn server_with_lost_renewal(&self, state: &State) -> Option<NodeId> {
+        let (node, generation) = (*self.0.unrecorded_key.read())?;
+        is_unrecorded(state, node, generation).then_some(node)
     }
 }
 
+fn has_current_state(consensus: &Consensus) -> bool {
+    let age = consensus.state_age();
+    age.is_some_and(|age| age <= CURRENT_STATE_AGE_MAX)
+}
+
+fn is_unrecorded(state: &State, node: NodeId, presented: u32) -> bool {
+    generation(state, node).is_some_and(|known| presented > known)
+}
+
 fn may_speak(state: &State, node: NodeId, spki: &[u8]) -> bool {
-    match state.server(node) {
-        Some(server) => server.peer_spki_sha256 == spki_sha256(spki),
-        None => !is_gone(state, node),
-    }
+    let Some(server) = state.server(node) else {
+        return !is_gone(state, node);
+    };
+    let (key, last) = (spki_sha256(spki), server.peer_key_renewal.as_ref());
+    server.peer_spki_sha256 == key || last.is_some_and(|last| last.previous_spki_sha256 == key)
+}
+
+/// Returns how often a listed server has renewed its key.
+fn generation(state: &State, node: NodeId) -> Option<u32> {
+    let last = state.server(node)?.peer_key_renewal.as_ref();
+    Some(last.map_or(0, |last| last.generation))
 }
 
 /// Whether a server had this id and was removed.
@@ -203,6 +258,15 @@ impl TrustDomainKeySource for PeerTls {
     fn trust_domain_certificates(&self) -> Arc<Vec<Vec<u8>>> {
         Arc::clone(&self.own().trust_domain_keys)
     }
+
+    fn accepts_server(&self, peer: &VerifiedPeer) -> bool {
+        self.note_unrecorded_key(peer);
+        let known = self
+            .consensus()
+            .and_then(|consensus| consensus.read(|state| generation(state, peer.name.node_id)));
+        // Only a server that has renewed its key can have a retired one.
+        known.unwrap_or(0) == 0 || self.counts(peer)
+    }
 }
 
 impl PeerAuth for PeerTls {
@@ -211,12 +275,11 @@ impl PeerAuth for PeerTls {
         let now = self.0.clock.now();
         let known = &self.0.known_chains;
         if let Some(peer) = known.find(node, certificates, &keys, now) {
-            return self.counts(node, &peer.public_key_spki);
+            return self.counts(&peer);
         }
         match verify_peer_certificate(certificates, &keys, now, Usage::Either) {
             Ok(peer) => {
-                let is_member =
-                    peer.name.node_id == node && self.counts(node, &peer.public_key_spki);
+                let is_member = peer.name.node_id == node && self.counts(&peer);
                 if is_member {
                     known.insert(node, certificates, keys, peer);
                 }
@@ -239,8 +302,12 @@ impl PeerAuth for PeerTls {
         consensus.is_some_and(|consensus| consensus.read(|state| is_gone(state, node)))
     }
 
-    fn credentials_version(&self) -> u64 {
-        self.0.changes.load(Ordering::Acquire)
+    fn credentials_version(&self, node: NodeId) -> u64 {
+        let retired = self.0.retired_keys.read().get(&node).copied().unwrap_or(0);
+        self.0
+            .changes
+            .load(Ordering::Acquire)
+            .saturating_add(retired.into())
     }
 
     fn client_tls(&self, node: NodeId) -> Option<ClientConfigSource> {

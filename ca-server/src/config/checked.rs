@@ -13,6 +13,7 @@ use mintmark_archive::ArchiveConfig;
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_audit::web::ServedTiles;
+use mintmark_backup::age::check_not_mixed;
 use mintmark_backup::schedule::BackupConfig;
 use mintmark_consensus::RaftTiming;
 use mintmark_federation::settings::FederationSettings;
@@ -230,7 +231,6 @@ impl RawConfig {
         let openid = self.openid.check(&mut faults);
         let kek = check_kek(&self.kek, &keys_dir, environment, &mut faults);
         let ttl = self.check_ttl(&mut faults);
-        let pq = self.check_pq(&mut faults);
         let join = self.join.as_ref();
         let join = join.and_then(|join| check_join(join, &mut faults));
         let (name, jwt_issuer) = self.check_texts(&mut faults);
@@ -241,6 +241,7 @@ impl RawConfig {
         let audit_archive = self.audit.check_archive(&self.data_dir, &mut faults);
         let upstream = self.upstream.as_ref();
         let upstream = upstream.map(|raw| raw.check(&mut |key, problem| faults.add(key, problem)));
+        let pq = self.check_pq(upstream.as_ref(), &mut faults);
         let backup = self.backup.as_ref();
         let backup = backup.and_then(|backup| check_backup(backup, &mut faults));
         let mut attestation = self
@@ -397,14 +398,31 @@ impl RawConfig {
         request
     }
 
-    fn check_pq(&self, faults: &mut ConfigFaultCollector) -> Option<PqMode> {
+    fn check_pq(
+        &self,
+        upstream: Option<&UpstreamConfig>,
+        faults: &mut ConfigFaultCollector,
+    ) -> Option<PqMode> {
         match self.settings.pq.as_deref()? {
             "off" => Some(PqMode::Off),
             "hybrid" => Some(PqMode::Hybrid),
+            "full" => {
+                if !matches!(
+                    upstream,
+                    None | Some(UpstreamConfig::Unset | UpstreamConfig::Disabled)
+                ) {
+                    faults.add(
+                        "settings.pq",
+                        "is full, which needs an ML-DSA root that the upstream CA cannot provide; \
+                         remove this key or the `upstream` section",
+                    );
+                }
+                Some(PqMode::Full)
+            }
             other => {
                 faults.add(
                     "settings.pq",
-                    format!("is {other:?}, but must be off or hybrid"),
+                    format!("is {other:?}, but must be off, hybrid or full"),
                 );
                 None
             }
@@ -507,7 +525,8 @@ fn check_backup(raw: &RawBackup, faults: &mut ConfigFaultCollector) -> Option<Ba
     let recipients = raw.recipients.iter();
     let recipients =
         recipients.filter_map(|text| faults.ok_or_add("backup.recipients", text.parse()));
-    let recipients = recipients.collect();
+    let recipients: Vec<_> = recipients.collect();
+    faults.ok_or_add("backup.recipients", check_not_mixed(&recipients));
     Some(BackupConfig {
         dir: raw.dir.clone(),
         interval: every,

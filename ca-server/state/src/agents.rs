@@ -564,6 +564,7 @@ impl State {
             return Err(CommandRefusal::invalid(detail));
         }
         let replaces = self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT;
+        let names_keys = self.format_version() >= crate::core::format::FORMAT_POST_QUANTUM;
         let names_hosts = self.format_version() >= FORMAT_RELEASE_0_3;
         let now = self.position().to_sequence_number();
         if let Some(record) = self.nodes.get_mut(&agent) {
@@ -576,6 +577,7 @@ impl State {
             };
             record.acknowledged_bundle_sequence = record.acknowledged_bundle_sequence.max(served);
             record.streams = item.streams;
+            record.post_quantum = names_keys && item.post_quantum;
             if replaces {
                 let said = item.replaced_sequence.min(now);
                 record.replaced_sequence = record.replaced_sequence.max(said);

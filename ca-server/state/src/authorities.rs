@@ -15,6 +15,7 @@ pub(crate) mod foreign_authorities;
 pub(crate) mod jwt_keys;
 pub(crate) mod lost_authorities;
 pub(crate) mod offline;
+pub(crate) mod post_quantum;
 pub(crate) mod replacement;
 mod skipped_parties;
 
@@ -31,7 +32,7 @@ use mintmark_proto::mintmark::raft::v1::{
     RetireAuthority, RevokeAuthority, TaintAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{
-    Authority, AuthorityKind, AuthorityRequest, AuthorityState, PqMode, Snapshot,
+    Authority, AuthorityKind, AuthorityRequest, AuthorityState, Snapshot,
 };
 pub use mintmark_records::authority::authority_kind_name;
 use sha2::{Digest as _, Sha256};
@@ -182,6 +183,7 @@ pub(crate) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
     let refuse = |error: mintmark_proto::convert::ConvertError| {
         CommandRefusal::invalid(error.full_message())
     };
+    post_quantum::check_root(authority)?;
     if authority.kind() != AuthorityKind::X509 {
         return JwtAuthority::try_from(authority).map(drop).map_err(refuse);
     }
@@ -235,8 +237,9 @@ impl State {
             context.emit(Event::VaultChanged);
         }
         let id = authority.id.clone();
+        let reason = post_quantum::describe_root(&authority);
         self.authorities.put(authority);
-        self.record_authority_transition(context, &id, "authority.prepare", "none", "");
+        self.record_authority_transition(context, &id, "authority.prepare", "none", &reason);
         Ok(CommandResult::default())
     }
 
@@ -248,8 +251,7 @@ impl State {
     ) -> Decision<()> {
         check_new_authority(asked)?;
         let settings = self.require_settings()?;
-        let hybrid = settings.pq() == PqMode::Hybrid;
-        if asked.kind() == AuthorityKind::X509 && asked.hybrid != hybrid {
+        if !post_quantum::matches_post_quantum_mode(settings, asked) {
             return Err(CommandRefusal::other_kind_of_key());
         }
         if !asked.upstream_chain.is_empty() && self.format_version() < FORMAT_EPOCHS {

@@ -6,7 +6,7 @@
 
 pub(crate) mod authorization;
 pub(crate) mod change_log;
-mod commands;
+pub(crate) mod commands;
 mod diffs;
 pub(crate) mod entry_graph;
 
@@ -30,7 +30,7 @@ use crate::audit::changes::objects::entry_diff;
 use crate::audit::message_sha256;
 use crate::core::apply_context::ApplyContext;
 use crate::core::event::Event;
-use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::format::{FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3};
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::core::snapshot::SnapshotError;
@@ -515,6 +515,7 @@ impl State {
         let checked = self.checked_entry(wire).and_then(|entry| {
             self.check_not_operator_id(&entry.spiffe_id)?;
             self.check_may_register(context, &entry, None)?;
+            self.check_key_type(&entry, None)?;
             Ok(entry)
         });
         let mut entry = checked.map_err(|refused| Box::new((refused, None)))?;
@@ -544,6 +545,28 @@ impl State {
             .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         self.check_token_exchange_entry(&entry)?;
         Ok(entry)
+    }
+
+    /// Checks that the cluster can issue SVIDs of a key type that is new to the entry.
+    pub(crate) fn check_key_type(
+        &self,
+        entry: &RegistrationEntry,
+        existing: Option<&RegistrationEntry>,
+    ) -> Decision<()> {
+        // Other changes, which may revoke access, must not depend on the state of the authorities.
+        if entry.key_type == existing.map(|old| old.key_type).unwrap_or_default() {
+            return Ok(());
+        }
+        self.check_format(FORMAT_POST_QUANTUM)?;
+        // A join token's alias is a child of its agent, so validation does not recognize it as an alias.
+        let names_node = entry.selectors.iter().any(|one| one.kind() == "spiffe_id");
+        if names_node && !entry.key_type.as_field().is_empty() {
+            return Err(CommandRefusal::node_name_with_key_type(&entry.spiffe_id));
+        }
+        match entry.key_type.is_post_quantum() && !self.issues_post_quantum() {
+            true => Err(CommandRefusal::no_post_quantum_authority(&entry.spiffe_id)),
+            false => Ok(()),
+        }
     }
 
     pub(crate) fn store_entry(
@@ -643,6 +666,7 @@ impl State {
             self.check_not_operator_id(&entry.spiffe_id)?;
         }
         self.check_may_register(context, &entry, Some(current))?;
+        self.check_key_type(&entry, Some(current))?;
         if expected != 0 && expected != current.revision {
             return Err(CommandRefusal::entry_changed(
                 &current.id,

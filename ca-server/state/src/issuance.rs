@@ -488,6 +488,7 @@ impl State {
         Leaf {
             action: format!("{kind}.issue"),
             subject: intent.spiffe_id.clone(),
+            reason: self.describe_key_algorithm(intent),
             issuance: Some(issuance),
             ..Leaf::default()
         }

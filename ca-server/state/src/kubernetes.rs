@@ -147,6 +147,7 @@ impl State {
     ) -> Result<(), String> {
         let confined = self.check_confined_entry(cluster, entry, existing);
         confined.map_err(message)?;
+        self.check_key_type(entry, existing).map_err(message)?;
         self.check_limited_entry(Source::Kubernetes, allow_roles, entry, existing)
     }
 

@@ -58,10 +58,14 @@ pub use authorities::authority_lifetime::{
 pub use authorities::bundle_pollers::BUNDLE_POLLERS_MAX;
 pub use authorities::foreign_authorities::{FOREIGN_AUTHORITIES_MAX, other_trust_domain_of};
 pub use authorities::jwt_keys::{JWT_KEY_LEAD_TIME, has_outdated_jwt_key_type};
+pub use authorities::post_quantum::{POST_QUANTUM_PROFILE_VERSION, matches_post_quantum_mode};
 pub use authorities::replacement::ROTATED_KINDS;
 pub use authorities::{authority_kind_name, is_pending_or_in_bundle};
 pub use cluster::data_key::{DataKeyStep, RESEALED_RECORDS_MAX, next_data_key_step};
-pub use cluster::epoch::{BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX};
+pub use cluster::epoch::{
+    BACKUP_FINGERPRINT_PREFIX, BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX,
+};
+pub use cluster::servers::peer_keys::{PEER_KEY_LIFETIME, PeerKeyStep, peer_key_created_at};
 pub use cluster::servers::{SERVERS_MAX, is_valid_name_or_address};
 pub use cluster::settings::{
     RETENTION_FOREVER, SettingChange, diff_settings, keeps_for_a_time, to_key_values,
@@ -82,8 +86,8 @@ pub use core::format::{
     FORMAT_AUDIT_ARCHIVE, FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT,
     FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS,
     FORMAT_KUBERNETES_CLUSTERS, FORMAT_MESH_PROXIES, FORMAT_NEWEST, FORMAT_NON_VOTERS,
-    FORMAT_OFFLINE_CA, FORMAT_RELEASE_0_3, FORMAT_ROTATION_DEADLINES, FORMAT_TOKENLESS_JOINS,
-    FORMAT_WITNESSES,
+    FORMAT_OFFLINE_CA, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3, FORMAT_ROTATION_DEADLINES,
+    FORMAT_TOKENLESS_JOINS, FORMAT_WITNESSES,
 };
 pub use core::refusals::{newer_format_needed_message, refusal_code};
 pub use core::snapshot::SnapshotError;

@@ -170,6 +170,7 @@ pub fn settings() -> Settings {
 
 pub fn server(node_id: u64, name: &str) -> Server {
     Server {
+        peer_key_renewal: None,
         node_id,
         name: name.into(),
         incarnation: sha256_of_text(name)[..16].to_vec(),

@@ -43,13 +43,13 @@ fn joining(server: &RunningServer, made: &CreateServerTokenResponse, name: &str)
     home
 }
 
-async fn join(server: &RunningServer, name: &str) -> (Home, RunningServer) {
+pub async fn join(server: &RunningServer, name: &str) -> (Home, RunningServer) {
     let mut home = joining(server, &server_token(server).await, name);
     let joined = home.ready().await;
     (home, joined)
 }
 
-async fn status(server: &RunningServer) -> Status {
+pub async fn status(server: &RunningServer) -> Status {
     cluster(server)
         .get_status(GetStatusRequest {})
         .await
@@ -57,7 +57,7 @@ async fn status(server: &RunningServer) -> Status {
         .into_inner()
 }
 
-async fn voters(server: &RunningServer, count: usize) {
+pub async fn voters(server: &RunningServer, count: usize) {
     eventually("everybody votes", || async {
         status(server)
             .await

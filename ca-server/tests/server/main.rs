@@ -20,6 +20,7 @@ mod fuzz_seeds;
 mod harness;
 mod life;
 mod limits;
+mod peer_keys;
 mod push;
 mod replacement;
 mod rotation;

@@ -7,8 +7,15 @@ use super::{Invariant, InvariantInput};
 
 pub struct KeysStayOffDisks;
 
-/// The position of the scalar in a PKCS#8 P-256 private key.
-const SCALAR: std::ops::Range<usize> = 36..68;
+/// Returns a PKCS#8 key from a position at which it is secret.
+fn secret_part(key: &[u8]) -> Option<&[u8]> {
+    match key.len() {
+        // An RSA key starts with its public modulus.
+        1_000.. => key.get(400..),
+        // This is within an ECDSA scalar or an ML-DSA seed.
+        _ => key.get(36..),
+    }
+}
 
 impl Invariant for KeysStayOffDisks {
     fn name(&self) -> &'static str {
@@ -19,7 +26,7 @@ impl Invariant for KeysStayOffDisks {
         // Looked for by their first eight bytes, which no other content has by chance.
         let oracle = &input.world.oracle;
         let keys = oracle.record_svid.iter();
-        let keys = keys.filter_map(|one| one.private_key.get(SCALAR));
+        let keys = keys.filter_map(|one| secret_part(&one.private_key));
         let secrets = oracle.secrets.iter().map(|one| one.value.as_slice());
         let keys: BTreeSet<[u8; 8]> = keys
             .chain(secrets)

@@ -164,9 +164,14 @@ impl Consumer {
     }
 
     /// Replaces all credentials. An empty list records a denial.
-    pub fn hold(&self, credentials: Vec<Credential>) {
+    pub fn hold(&self, mut credentials: Vec<Credential>) {
         let (at, consumer) = (self.world.time.elapsed(), self.id.clone());
         let mut world = self.world.lock();
+        for credential in &mut credentials {
+            if let Credential::Svid { issuer: id, .. } | Credential::Authority(id) = credential {
+                world.oracle.resolve_authority(id);
+            }
+        }
         let before = world
             .oracle
             .consumers

@@ -19,7 +19,7 @@ use mintmark_proto::mintmark::cluster::v1::{
     CreateServerTokenRequest, ListAuthoritiesRequest, PrepareAuthorityRequest, RemoveServerRequest,
     ReplaceAuthoritiesRequest, RevokeAuthorityRequest, TaintAuthorityRequest,
 };
-use mintmark_proto::mintmark::state::v1::AuthorityKind;
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, PqMode};
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::{
     BanAgentRequest, CreateJoinTokenRequest, DeleteAgentRequest, GetAgentRequest,
@@ -38,6 +38,7 @@ use super::agent::UID_BASE;
 use super::archive::local_events;
 use super::attestor::first_entry_selectors;
 use super::federation::{FOREIGN_DOMAIN, delete_federation, federate};
+use super::post_quantum::migrate;
 use super::remote_operator::RoleTrial;
 use super::role_changes::{self, RoleChange};
 use super::server::TRUST_DOMAIN;
@@ -122,6 +123,8 @@ pub enum OperatorOrder {
         /// Its SPIFFE ID.
         agent: String,
     },
+    /// Change the post-quantum setting and the key types of entries.
+    Migrate(PqMode),
     /// Prepare a new X.509 authority.
     Rotate,
     /// Replace all authorities, as `mintmark authority rotate` does.
@@ -273,6 +276,7 @@ async fn obey(
         }
         OperatorOrder::DeleteEntry { key } => delete(world, admin, key).await,
         OperatorOrder::DeleteFederation => delete_federation(admin).await,
+        OperatorOrder::Migrate(mode) => Box::pin(migrate(world, admin, *mode)).await,
         OperatorOrder::GiveSecret { key } => give_secret(world, admin, key).await,
         OperatorOrder::ReadEntry { key } => read(world, admin, key).await,
         OperatorOrder::Ban { agent } => {

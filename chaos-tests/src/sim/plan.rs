@@ -6,12 +6,14 @@
 //! `run` executes the plan.
 
 mod archive;
+mod post_quantum;
 pub mod roles;
 pub mod scripts;
 mod service;
 
 use std::time::Duration;
 
+use mintmark_proto::mintmark::state::v1::PqMode;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -22,6 +24,7 @@ use super::key_services::{
 };
 use super::local_faults::AttestorFault;
 use super::partner::{FIRST_PARTNER_SEED, PARTNER_CA_TTL_SECONDS};
+use super::post_quantum::FIRST_POST_QUANTUM_SEED;
 use super::power_cuts::PowerCut;
 use super::remote_operator::RoleTrial;
 use super::role_changes::RoleChange;
@@ -69,6 +72,8 @@ pub struct RunParameters {
     pub long_outage: Option<PlannedFaultKind>,
     /// Hybrid signatures.
     pub hybrid: bool,
+    /// Whether `--pq full` is turned on and off.
+    pub post_quantum: bool,
     /// Log entries between two snapshots.
     pub snapshot_entries: u64,
     /// Longest delay of a message.
@@ -298,6 +303,8 @@ pub enum OperatorAction {
         /// Agent number n.
         agent: u32,
     },
+    /// Changes the post-quantum setting and the key types of entries.
+    Migrate(PqMode),
     /// Prepares a new X.509 authority now.
     Rotate,
     /// Taints an X.509 authority, as if its key were known to others.
@@ -355,6 +362,7 @@ impl SimulationPlan {
         let mut draws = SmallRng::seed_from_u64(seed);
         let mut shape = shape(seed, &mut draws);
         archive::extend_shape(&mut shape);
+        post_quantum::extend_shape(&mut shape);
         service::extend_shape(&mut shape);
         let mut faults = faults(&shape, &mut draws);
         let mut deeds = deeds(&shape, &mut draws);
@@ -368,6 +376,7 @@ impl SimulationPlan {
         key_service_faults(&shape, &mut faults);
         archive::extend_chaos(&shape, &mut faults);
         service::extend_chaos(&shape, &mut faults, &mut deeds);
+        post_quantum::extend_chaos(&shape, &mut faults, &mut deeds);
         Self {
             shape,
             faults,
@@ -419,6 +428,7 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
         agent_ttl_seconds: None,
         long_outage: None,
         hybrid: draws.gen_ratio(1, 8),
+        post_quantum: seed >= FIRST_POST_QUANTUM_SEED,
         snapshot_entries: draws.gen_range(20..80),
         latency_max_ms: draws.gen_range(2..40),
         conditions: SlowConditions::from_seed(seed),

@@ -103,6 +103,7 @@ pub fn power_cut_script() -> SimulationPlan {
             agent_ttl_seconds: None,
             long_outage: None,
             hybrid: false,
+            post_quantum: false,
             snapshot_entries: 20,
             latency_max_ms: 5,
             conditions: None,

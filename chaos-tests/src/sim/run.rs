@@ -15,6 +15,7 @@ mod federating;
 mod key_service_outage;
 mod long_outage;
 mod losing_power;
+mod migrating;
 mod registering;
 mod server_removal;
 mod slow_conditions;
@@ -288,12 +289,14 @@ impl<'p> Simulation<'p> {
         self.invite_partner()?;
         self.check_liveness_under_slow_conditions()?;
         self.wait_for_release()?;
+        self.migrate_before_faults()?;
         self.world.trace_event("driver", "the chaos begins");
         self.chaos()?;
         self.world.trace_event("driver", "the healing begins");
         self.heal()?;
         self.give_up_lost_servers()?;
         self.check_archive()?;
+        self.check_migrations()?;
         self.run_long_outage()?;
         self.check_findings_clear()?;
         self.check_authority_withdrawal()?;
@@ -367,6 +370,7 @@ impl<'p> Simulation<'p> {
                 self.node_ids.insert(name.clone(), view.node_id);
             }
         }
+        self.note_post_quantum_roots();
         self.sample_ground_truth(at);
         self.invariants
             .after_step(at, &self.plan.shape, &self.views, &self.world.lock())?;
@@ -641,6 +645,7 @@ impl<'p> Simulation<'p> {
                 Some(OperatorOrder::Ban { agent })
             }
             OperatorAction::DeleteFederation => Some(OperatorOrder::DeleteFederation),
+            OperatorAction::Migrate(mode) => Some(OperatorOrder::Migrate(*mode)),
             OperatorAction::Rotate => Some(OperatorOrder::Rotate),
             OperatorAction::Taint { old: false } => {
                 self.signing_authority().map(OperatorOrder::Taint)

@@ -21,6 +21,8 @@ use mintmark_governance::testing::TokenSigner;
 use mintmark_identity::clock::{Clock as _, SystemClock};
 use serde_json::json;
 
+use super::key_types::{key_algorithms, require_post_quantum};
+
 const PATIENCE: Duration = Duration::from_secs(60);
 const DEPLOY: &str = "spiffe://example.org/ci/deploy";
 /// The credential with which a job requests a token from GitHub.
@@ -79,7 +81,11 @@ struct GithubJobTest {
 
 impl GithubJobTest {
     fn new() -> Self {
-        let dev = DevCluster::start(&["--trust-domain", "example.org"]);
+        Self::with_flags(&[])
+    }
+
+    fn with_flags(flags: &[&str]) -> Self {
+        let dev = DevCluster::start(&[&["--trust-domain", "example.org"], flags].concat());
         let (runner, signer) = (RemoteUser::create(), TokenSigner::new("ci"));
         // With the keys supplied, no server fetches them from GitHub.
         let keys = runner.home().join("keys.json");
@@ -178,4 +184,25 @@ fn oidc_setup_warns_about_an_id_that_has_no_entry() {
     assert!(warnings.contains("no entry found"), "{warnings}");
     let warnings = setup("spiffe://example.org/ci-deploy")["warnings"].to_string();
     assert!(warnings.contains(DEPLOY), "{warnings}");
+}
+
+#[test]
+fn a_job_gets_the_key_type_and_the_roots_of_its_entry() {
+    let test = GithubJobTest::with_flags(&["--pq", "full"]);
+    require_post_quantum(&test.dev, DEPLOY);
+    let folder = test.runner.home().join("svid");
+    let output = test
+        .exchange(BEARER)
+        .arg("--write")
+        .arg(&folder)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    for name in ["svid.pem", "bundle.pem"] {
+        assert_eq!(
+            key_algorithms(&std::fs::read(folder.join(name)).unwrap()),
+            ["ml-dsa-65"],
+            "{name}"
+        );
+    }
 }

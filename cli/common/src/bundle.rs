@@ -44,5 +44,9 @@ pub fn unreadable_bundle(cause: &dyn std::error::Error) -> Failure {
 
 /// Encodes the X.509 authorities of a bundle as PEM.
 pub fn to_pem(bundle: &Bundle) -> String {
-    pem::encode_certificates(bundle.x509.iter().map(|anchor| &anchor.certificate))
+    pem::encode_certificates(
+        bundle
+            .all_x509_authorities()
+            .map(|anchor| &anchor.certificate),
+    )
 }

@@ -12,6 +12,8 @@ pub enum PostQuantumMode {
     Off,
     /// ECDSA P-256 and ML-DSA-65 in one certificate.
     Hybrid,
+    /// Hybrid, plus a pure ML-DSA-65 root for servers, agents, operators and entries with that key type.
+    Full,
 }
 
 impl PostQuantumMode {
@@ -20,6 +22,7 @@ impl PostQuantumMode {
         match self {
             Self::Off => "off",
             Self::Hybrid => "hybrid",
+            Self::Full => "full",
         }
     }
 }

@@ -288,6 +288,10 @@ fn facts(node: &AttestedNode, sight: &AgentSight) -> Vec<(&'static str, Cell)> {
         ("Selectors", selector_list(&node.selectors)),
         ("SVID expires", Cell::optional_time(node.svid_not_after_ms)),
         ("Version", node.agent_version.as_str().into()),
+        (
+            "Post-quantum",
+            if sight.post_quantum { "yes" } else { "no" }.into(),
+        ),
     ]
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use maud::{Markup, html};
 use mintmark_cli_common::agent_presence::fetch_agent_presence;
+use mintmark_cli_common::entries::document::EntryDocument;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
@@ -106,10 +107,12 @@ pub async fn show_entry(
         Ok(seconds @ 1..) => Cell::from(format_duration(Duration::from_secs(seconds))),
         _ => "cluster default".into(),
     };
+    let key_type = EntryDocument::from_wire(&entry).key_type_name().to_owned();
     let flags = [
         (entry.admin, "admin"),
         (entry.downstream, "downstream"),
         (entry.store_svid, "store SVID"),
+        (entry.require_post_quantum, "require post-quantum"),
     ];
     let flags = flags
         .into_iter()
@@ -141,6 +144,7 @@ pub async fn show_entry(
             ("Federates with", Cell::list(entry.federates_with)),
             ("Flags", Cell::list(flags.collect())),
             ("Hint", entry.hint.into()),
+            ("Key type", key_type.into()),
             ("X.509-SVID TTL", ttl(entry.x509_svid_ttl)),
             ("JWT-SVID TTL", ttl(entry.jwt_svid_ttl)),
             ("Created", optional_seconds(entry.created_at)),

@@ -1,6 +1,6 @@
 //! The checks that need only a server's API, and therefore also work on a remote cluster.
 
-mod agents;
+pub mod agents;
 mod audit_archive;
 mod audit_disk;
 mod authorities;

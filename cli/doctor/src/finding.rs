@@ -12,7 +12,7 @@ use mintmark_client::failure::{Exit, Failure};
 use serde::Serialize;
 
 /// Findings that are the same on every server of a cluster.
-const CLUSTER_FINDING_IDS: [&str; 26] = [
+const CLUSTER_FINDING_IDS: [&str; 29] = [
     "emergency",
     "split",
     "lost-commits",
@@ -25,8 +25,11 @@ const CLUSTER_FINDING_IDS: [&str; 26] = [
     "servers",
     "agents",
     "agent-names",
+    "classical-agents",
     "states",
     "backup",
+    "backup-key",
+    "peer-keys",
     "restore",
     "witnesses",
     "audit-archive",
@@ -117,6 +120,15 @@ impl Finding {
             why: "",
             fix: String::new(),
         }
+    }
+
+    pub fn classical_backup_key(what: &str) -> Self {
+        Self::new("backup-key", Severity::Info, what)
+            .with_reason("a backup contains every key, and a future quantum computer could decrypt a copy made today")
+            .fix(
+                "on your own machine, run `mintmark backup keygen backup-pq.key`, and use its recipient for all new \
+                 backups; keep the old key for the existing ones",
+            )
     }
 
     pub fn with_reason(self, why: &'static str) -> Self {

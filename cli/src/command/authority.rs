@@ -18,6 +18,7 @@ use mintmark_client::remote::session::is_session_signed_by_revoked_authority;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::CaCertificate;
+use mintmark_proto::convert::bundle::post_quantum_root;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1 as state;
@@ -153,6 +154,7 @@ fn describe(authority: &state::Authority) -> Record {
         "foreign": authority.foreign => omit_empty;
         "offline": authority.offline => omit_empty;
         "hybrid": authority.hybrid;
+        "post_quantum_root_id": post_quantum_root(authority).map(|root| root.id().to_owned()) => optional, wide("ML-DSA ROOT");
         "not_before": format_unix_millis(authority.not_before_ms) => wide("NOT BEFORE");
         "not_after": format_unix_millis(authority.not_after_ms) => column("NOT AFTER");
         _: authority.hybrid => wide("HYBRID");
@@ -243,7 +245,8 @@ async fn revoke(
     };
     // If the revoked authority signed the requester's own session, the requester can no longer query the outcome of the
     // approval.
-    match is_session_signed_by_revoked_authority(&id, context).await {
+    let root = before.as_ref().map(|one| &one.post_quantum_certificate[..]);
+    match is_session_signed_by_revoked_authority(&id, root.unwrap_or_default(), context).await {
         Ok(true) => {
             let authority = before.map(|mut authority| {
                 authority.set_state(Life::Revoked);

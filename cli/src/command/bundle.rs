@@ -35,6 +35,9 @@ Examples:
         /// Federated trust domain whose bundle to print.
         #[arg(long, value_name = "NAME")]
         trust_domain: Option<TrustDomain>,
+        /// Include the ML-DSA roots. SPIRE 1.15, Istio and Mintmark 0.4 cannot import them.
+        #[arg(long)]
+        post_quantum: bool,
     },
 }
 
@@ -54,15 +57,19 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
     let BundleCommand::Show {
         format,
         trust_domain,
+        post_quantum,
     } = command;
     let channel = context.args.connect_server(&context.host).await?;
-    let bundle = match trust_domain {
+    let mut bundle = match trust_domain {
         None => fetch_bundle(channel).await?,
         Some(other) => {
             let fetched = fetch_foreign_bundle(channel.clone(), &other).await;
             suggest_if_unknown(fetched, &other, channel).await?
         }
     };
+    if !post_quantum {
+        bundle.post_quantum.clear();
+    }
     match (format, context.output.format()) {
         (BundleFormat::Pem, OutputFormat::Json | OutputFormat::Yaml) => {
             context.output.print_record(&describe(&bundle))
@@ -70,7 +77,8 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
         (BundleFormat::Pem, _) => context.output.print_raw(&to_pem(&bundle)),
         (BundleFormat::Spiffe, OutputFormat::Yaml) => {
             let document: serde_json::Value =
-                serde_json::from_slice(&bundle.to_document()).map_err(|e| unreadable_bundle(&e))?;
+                serde_json::from_slice(&bundle.to_post_quantum_document())
+                    .map_err(|e| unreadable_bundle(&e))?;
             context.output.print_structured(&document)
         }
         (BundleFormat::Jwks, OutputFormat::Yaml) => context
@@ -85,12 +93,12 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
         // The document is already JSON.
         (BundleFormat::Spiffe, _) => context
             .output
-            .print_raw(&String::from_utf8_lossy(&bundle.to_document())),
+            .print_raw(&String::from_utf8_lossy(&bundle.to_post_quantum_document())),
     }
 }
 
 fn describe(bundle: &Bundle) -> Record {
-    let x509 = bundle.x509.iter().map(|anchor| {
+    let x509 = bundle.all_x509_authorities().map(|anchor| {
         record! {
             "pem": pem::encode_certificates([&anchor.certificate]);
             "tainted": anchor.tainted;

@@ -2,6 +2,7 @@
 
 mod compromise;
 mod migrate_kek;
+mod post_quantum;
 mod removal;
 pub mod settings;
 mod status;
@@ -168,7 +169,7 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
         ClusterCommand::ConfirmRestore(args) => Err(args.refuse("cluster confirm-restore")),
         #[cfg(not(feature = "daemons"))]
         ClusterCommand::Recover(args) => Err(args.refuse("cluster recover")),
-        ClusterCommand::Settings(args) => settings::run(&mut connect().await?, args, context).await,
+        ClusterCommand::Settings(args) => settings::run(args, context).await,
         ClusterCommand::Witnesses(args) => {
             witnesses::run(&mut connect().await?, args, context).await
         }

@@ -1,7 +1,5 @@
 //! `mintmark context`: manages named clusters and selects the default one.
 
-use std::sync::Arc;
-
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::invitation::Invitation;
@@ -14,7 +12,6 @@ use mintmark_client::notice::print_note;
 use mintmark_client::remote::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
 use mintmark_client::remote::identity::IdentitySource;
 use mintmark_client::remote::{RemoteCluster, trust};
-use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -268,7 +265,7 @@ async fn identify_cluster(
             )
     })?;
     let trust_domain = bundle.trust_domain.clone();
-    let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
+    let trust = own.server_trust(bundle);
     let channel = given
         .connect_with_authorities(Some(&own), &trust, host)
         .await?;

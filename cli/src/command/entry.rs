@@ -5,6 +5,7 @@ pub mod apply;
 pub mod dry_run;
 pub mod export;
 mod filter;
+mod key_types;
 pub mod lifetimes;
 pub mod local_selectors;
 pub mod parents;
@@ -30,6 +31,7 @@ use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::KeyType;
 use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -92,6 +94,7 @@ If a file specifies a `revision` and the entry has changed since, the update fai
 Examples:
   mintmark entry update 6f1c… --x509-svid-ttl 5m
   mintmark entry update 6f1c… --admin=false
+  mintmark entry update 6f1c… --key-type ml-dsa-65 --require-post-quantum
   mintmark entry update --file entries.yaml")]
     Update(UpdateArgs),
     /// Create or update entries to match files. Entries that already match are left unchanged.
@@ -166,6 +169,14 @@ pub struct FieldArgs {
     /// When the entry expires: a duration such as 8h, a date such as 2027-01-31, or a Unix timestamp in seconds.
     #[arg(long, value_name = "TIME")]
     expires_at: Option<ExpiryArg>,
+    /// Key type of the X.509-SVID: ec-p256 (default), ec-p384, rsa-2048 or ml-dsa-65.
+    /// ml-dsa-65 requires `mintmark cluster settings --pq full`.
+    #[arg(long, value_name = "TYPE")]
+    key_type: Option<KeyType>,
+    /// Give the workload only ML-DSA roots, so that it rejects peers with classical certificates.
+    /// Requires key type ml-dsa-65. Use `--require-post-quantum=false` to remove the requirement.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    require_post_quantum: Option<bool>,
     /// Allow this identity to administer the cluster. Use `--admin=false` to revoke this right.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     admin: Option<bool>,
@@ -504,6 +515,8 @@ impl FieldArgs {
             admin: self.admin.is_some(),
             downstream: self.downstream.is_some(),
             store_svid: self.store_svid.is_some(),
+            key_type: self.key_type.is_some(),
+            require_post_quantum: self.require_post_quantum.is_some(),
             ..types::EntryMask::default()
         }
     }
@@ -540,6 +553,12 @@ impl FieldArgs {
         if let Some(expires_at) = self.expires_at {
             entry.expires_at = expires_at.resolve(now);
         }
+        if let Some(key_type) = self.key_type {
+            key_type.as_field().clone_into(&mut entry.key_type);
+        }
+        entry.require_post_quantum = self
+            .require_post_quantum
+            .unwrap_or(entry.require_post_quantum);
         entry.admin = self.admin.unwrap_or(entry.admin);
         entry.downstream = self.downstream.unwrap_or(entry.downstream);
         entry.store_svid = self.store_svid.unwrap_or(entry.store_svid);

@@ -22,10 +22,12 @@ use mintmark_client::remote::openid::{
 use mintmark_client::remote::session::{
     RefreshCredentials, SessionKey, SignInSession, provider_unreachable_error,
 };
+use mintmark_client::remote::trust::load_or_fetch_trust;
 use mintmark_client::remote::{RemoteCluster, StoredContext, no_context_error};
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_governance::id_token::nonce_for_key;
 use mintmark_identity::entropy::draw_bytes;
+use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_runtime::host::Host;
@@ -112,13 +114,17 @@ async fn sign_in(
     let host = &context.host;
     let remote =
         RemoteCluster::from_args_or_context(&context.args, host)?.ok_or_else(no_context_error)?;
-    if remote.cluster.is_none() {
-        return Err(no_context_error());
-    }
+    let named = remote.cluster.as_ref().ok_or_else(no_context_error)?;
+    // The key lasts for the whole session, so its algorithm must not depend on a cached setting.
+    let trust = load_or_fetch_trust(named, &remote.servers, true, host).await?;
+    let algorithm = match trust.authorities.is_post_quantum() {
+        true => KeyAlgorithm::MlDsa65,
+        false => KeyAlgorithm::EcP256,
+    };
     let channel = remote.connect_as(None, host).await?;
     let named = remote.cluster.ok_or_else(no_context_error)?;
     let mut client = SignInClient::new(channel);
-    let key = SessionKey::generate()?;
+    let key = SessionKey::generate(algorithm)?;
     let (given, renewal, name) = match &args.api_key_file {
         Some(file) => {
             let text = context.read_text(file)?.trim().to_owned();

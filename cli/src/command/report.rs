@@ -38,12 +38,14 @@ pub enum ReportCommand {
     /// Collect evidence for Moroccan Law 09-08.
     #[command(name = "law-09-08", after_help = EXAMPLES)]
     Law0908(ReportArgs),
-    /// List the keys in use and their algorithms.
+    /// List the keys in use, and show which channels and entries are post-quantum.
     #[command(after_help = "\
 Examples:
   mintmark report crypto
+  mintmark report crypto -o wide
   mintmark report crypto -o cyclonedx > crypto.cdx.json
 
+-o wide names each server, agent and entry.
 Inventory tools read the CycloneDX output to find algorithms that must be replaced.")]
     Crypto,
     /// Verify a report offline.
@@ -186,8 +188,33 @@ async fn list_keys(context: &Context) -> Result<(), Failure> {
         }
     });
     context.output.print_records(keys, "keys")?;
+    if context.output.format() != OutputFormat::Name {
+        print_channels(&inventory, context)?;
+    }
     print_note(&inventory.notes.join("\n"));
     Ok(())
+}
+
+/// Prints one row for each group, or with `-o wide` for each of its members.
+fn print_channels(inventory: &CryptoInventory, context: &Context) -> Result<(), Failure> {
+    let is_wide = context.output.format() == OutputFormat::Wide;
+    let rows = inventory.channels.iter().flat_map(|group| {
+        let members = match group.members.len() {
+            0 => vec![String::new()],
+            _ if is_wide => group.members.clone(),
+            count => vec![count.to_string()],
+        };
+        members.into_iter().map(move |members| {
+            record! {
+                _: group.channel => column("CHANNEL");
+                _: group.post_quantum => column("POST-QUANTUM");
+                _: members => column("MEMBERS");
+                _: group.blocker => column("BLOCKER");
+            }
+        })
+    });
+    context.output.print_raw("\n")?;
+    context.output.print_records(rows, "channels")
 }
 
 /// Verifies a report file and prints the result.

@@ -6,6 +6,7 @@ use clap::Subcommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_client::failure::Failure;
+use mintmark_identity::entry::KeyType;
 
 mod fetch;
 mod inspect;
@@ -40,6 +41,9 @@ Example:
         /// SVID TTL (default: the cluster setting).
         #[arg(long, value_name = "DURATION")]
         ttl: Option<Seconds>,
+        /// Key type: ec-p256, ec-p384, rsa-2048 or ml-dsa-65. ML-DSA requires `cluster settings --pq full`.
+        #[arg(long, value_name = "TYPE", default_value_t)]
+        key_type: KeyType,
         /// Write svid.pem, svid.key and bundle.pem to this directory instead of printing them.
         #[arg(long, value_name = "DIR")]
         write: Option<PathBuf>,
@@ -77,8 +81,19 @@ pub async fn run(command: X509Command, context: &Context) -> Result<(), Failure>
             spiffe_id,
             dns_names,
             ttl,
+            key_type,
             write,
-        } => mint::run(&spiffe_id, dns_names, ttl, write.as_deref(), context).await,
+        } => {
+            mint::run(
+                &spiffe_id,
+                dns_names,
+                ttl,
+                key_type,
+                write.as_deref(),
+                context,
+            )
+            .await
+        }
         X509Command::Inspect { file } => inspect::run(&file, context),
         X509Command::Verify {
             file,

@@ -23,10 +23,11 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::remote::RemoteCluster;
 use mintmark_client::remote::session::SessionKey;
 use mintmark_client::remote::trust::{BundleStatementRequest, parse_pin};
+use mintmark_identity::entry::KeyType;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_proto::header::DEFAULT_API_PORT;
+use mintmark_proto::header::{DEFAULT_API_PORT, KEY_TYPE_HEADER};
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
 use tonic::transport::Channel;
@@ -181,29 +182,44 @@ struct TokenExchange<'a> {
 impl TokenExchange<'_> {
     async fn run(&self) -> Result<ExchangedSvid, Failure> {
         let token = self.source.token(self.context).await?;
-        let key = SessionKey::generate()?;
+        let mut key_type = KeyType::default();
+        let mut key = SessionKey::generate(key_type.algorithm())?;
         let id = self.args.spiffe_id.as_ref();
-        let request = wire::ExchangeTokenRequest {
-            token,
-            csr: key.csr.clone(),
-            spiffe_id: id.map(ToString::to_string).unwrap_or_default(),
-            audiences: self.args.audience.clone(),
-        };
         let mut pauses = RETRY_DELAYS.into_iter();
         let given = loop {
+            let request = wire::ExchangeTokenRequest {
+                token: token.clone(),
+                csr: key.csr.clone(),
+                spiffe_id: id.map(ToString::to_string).unwrap_or_default(),
+                audiences: self.args.audience.clone(),
+            };
             let mut client = ExchangeClient::new(self.channel.clone());
-            let sent = client.exchange_token(request.clone());
+            let mut required = None;
+            let sent = async {
+                let response = client.exchange_token(request).await;
+                response.inspect_err(|status| required = required_key_type(status))
+            };
             let failure = match send_request("exchange the token", sent).await {
                 Ok(given) => break given,
                 Err(failure) => failure,
             };
+            // Only the server knows the entry. Change the key at most once, so that the loop ends.
+            if let Some(required) = required.filter(|one| *one != key_type)
+                && key_type == KeyType::default()
+            {
+                (key_type, key) = (required, SessionKey::generate(required.algorithm())?);
+                continue;
+            }
             let may_pass = matches!(failure.exit(), Exit::Unavailable | Exit::Timeout);
             match pauses.next().filter(|_| may_pass) {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => return Err(failure),
             }
         };
-        let bundle = fetch_bundle(self.channel.clone()).await?;
+        let mut bundle = fetch_bundle(self.channel.clone()).await?;
+        if given.require_post_quantum {
+            bundle = bundle.post_quantum_only();
+        }
         ExchangedSvid::new(&given, &key, &bundle)
     }
 
@@ -217,7 +233,11 @@ impl TokenExchange<'_> {
         loop {
             let left = until.since(self.context.now());
             tokio::time::sleep((left / 2).max(Duration::from_secs(10))).await;
-            let renewed = self.run().await;
+            // Reconnect, because the authorities or the post-quantum setting may have changed.
+            let renewed = match self.args.connect(self.context).await {
+                Ok(channel) => Self { channel, ..*self }.run().await,
+                Err(failure) => Err(failure),
+            };
             match renewed.and_then(|svid| folder.write(&svid).map(|_| svid)) {
                 Ok(svid) => {
                     until = svid.svid_or_token_expiry;
@@ -227,6 +247,16 @@ impl TokenExchange<'_> {
             }
         }
     }
+}
+
+fn required_key_type(refusal: &tonic::Status) -> Option<KeyType> {
+    refusal
+        .metadata()
+        .get(KEY_TYPE_HEADER)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
 }
 
 fn print(svid: &ExchangedSvid, files: &[String], context: &Context) -> Result<u8, Failure> {

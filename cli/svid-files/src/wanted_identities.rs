@@ -47,7 +47,7 @@ impl WantedIdentities {
                 "" => new.spiffe_id == old.spiffe_id,
                 hint => new.hint == hint,
             };
-            if update.identities.iter().any(replaces) {
+            if update.identities.iter().any(replaces) || is_withheld(&old, received.bundles()) {
                 continue;
             }
             set_own_bundle(&mut old, received.bundles());
@@ -89,6 +89,14 @@ impl WantedIdentities {
             update.identities.retain(|one| !chains.contains(&one.chain));
         }
     }
+}
+
+/// Returns true for a classical SVID of a process that now requires post-quantum. Peers still accept it, so its
+/// omission is a withdrawal.
+fn is_withheld(identity: &X509Identity, bundles: &X509Bundles) -> bool {
+    let own = bundles.as_set().get(identity.spiffe_id.trust_domain());
+    let svid = X509Svid::parse(&identity.chain.concat(), identity.private_key.clone());
+    own.is_some_and(|own| own.x509.is_empty()) && svid.is_ok_and(|svid| !svid.is_post_quantum())
 }
 
 fn set_own_bundle(identity: &mut X509Identity, bundles: &X509Bundles) {

@@ -46,7 +46,7 @@ policy: |
   deny contains "no" if "unix:uid:0" in input.entry.selectors
 "#;
 
-struct Cluster {
+pub struct Cluster {
     _server: Running,
     directory: TempDir,
 }
@@ -59,8 +59,12 @@ impl Cluster {
     }
 
     fn without_governance() -> Self {
+        Self::with_configuration("")
+    }
+
+    pub fn with_configuration(more: &str) -> Self {
         let directory = TempDir::new().unwrap();
-        let mut server = Running::start(&configuration(directory.path(), ""));
+        let mut server = Running::start(&configuration(directory.path(), more));
         let http = field(&server.until("server started"), "http");
         wait_until(&http, "/ready", |code, _| code == 200);
         Self {
@@ -69,14 +73,14 @@ impl Cluster {
         }
     }
 
-    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
         let path = self.directory.path().join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, content).unwrap();
     }
 
     /// Checks the exit code, and returns stdout and stderr. Without `--context`, the command uses the admin socket.
-    fn run(&self, code: i32, line: &str) -> (String, String) {
+    pub fn run(&self, code: i32, line: &str) -> (String, String) {
         let directory = self.directory.path();
         let mut command = Command::new(env!("CARGO_BIN_EXE_mintmark"));
         command
@@ -92,7 +96,7 @@ impl Cluster {
         (out, err)
     }
 
-    fn json(&self, code: i32, line: &str) -> Value {
+    pub fn json(&self, code: i32, line: &str) -> Value {
         serde_json::from_str(&self.run(code, &format!("{line} -o json")).0).unwrap()
     }
 

@@ -5,6 +5,7 @@ mod closed_pipe;
 mod errors;
 mod hybrid;
 mod links;
+mod mint;
 mod offline;
 mod server_process;
 mod witness;

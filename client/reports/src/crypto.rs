@@ -4,6 +4,7 @@
 //! which a secret can be derived.
 
 mod algorithm;
+mod migration;
 
 use std::collections::BTreeMap;
 
@@ -16,17 +17,19 @@ use mintmark_identity::svid::x509::{CaCertificate, Certificate};
 use mintmark_proto::mintmark::audit::v1::GetLogInfoRequest;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::cluster::v1::Member;
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
 use self::algorithm::*;
+use self::migration::{ChannelStatus, SvidHolders, assess, has_ml_dsa_root};
 use super::assessment::DEVELOPMENT_WARNING;
 use super::facts::{ClusterFacts, ClusterWideFacts};
 
 /// Caveats printed with the inventory, about keys and algorithms that the servers do not report.
-const LIMITS: [&str; 3] = [
+const LIMITS: [&str; 4] = [
+    "A post-quantum entry also depends on the servers, on its agents and their attestation, and on its workloads' key exchange. Only the last backup is assessed.",
     "Argon2id and scrypt are used only where a passphrase protects a key. Key services do not report their wrapping algorithm.",
     "TLS lists the algorithms that Mintmark components negotiate with each other. Other clients can also negotiate AES-128-GCM, ChaCha20-Poly1305 and classical key exchange. Outbound connections use TLS 1.2 if a process lists the host in MINTMARK_TLS12_HOSTS.",
     "Not listed: keys in CSRs from other clients, and the keys of federation partners, identity providers, witnesses and node attestors.",
@@ -53,6 +56,7 @@ pub struct KeyUse {
 #[derive(Debug)]
 pub struct CryptoInventory {
     pub keys: Vec<KeyUse>,
+    pub channels: Vec<ChannelStatus>,
     /// Caveats that readers of the inventory need to be aware of.
     pub notes: Vec<&'static str>,
     trust_domain: String,
@@ -71,18 +75,26 @@ impl CryptoInventory {
             let mut audit = AuditClient::new(channel.clone());
             let log =
                 send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
+            let holders = SvidHolders::read(channel).await?;
             let development = cluster.settings().development;
             let development = development.then_some(DEVELOPMENT_WARNING);
             Ok(Self {
                 notes: development.into_iter().chain(LIMITS).collect(),
-                keys: keys_in_use(&cluster, &log.origin, &log.vkey),
+                keys: keys_in_use(&cluster, &holders, &log.origin, &log.vkey),
+                channels: assess(&cluster, &holders),
                 trust_domain: cluster.status.trust_domain,
             })
         })
     }
 
     pub fn to_cyclonedx(&self, now: Timestamp) -> Value {
-        to_cyclonedx(&self.keys, &self.notes, &self.trust_domain, now)
+        to_cyclonedx(
+            &self.keys,
+            &self.channels,
+            &self.notes,
+            &self.trust_domain,
+            now,
+        )
     }
 }
 
@@ -112,11 +124,17 @@ fn secret(name: &str, id: String, purpose: &str, algorithms: Vec<Algorithm>) -> 
     }
 }
 
-fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse> {
+fn keys_in_use(
+    cluster: &ClusterWideFacts,
+    holders: &SvidHolders,
+    log: &str,
+    vkey: &str,
+) -> Vec<KeyUse> {
     let status = &cluster.status;
     let authorities = cluster.authorities.iter();
     let authorities = authorities.chain(&cluster.imported_authorities);
     let mut keys: Vec<KeyUse> = authorities.filter_map(authority).collect();
+    keys.extend(cluster.authorities.iter().filter_map(ml_dsa_root));
     keys.extend(upstream_keys(&cluster.authorities));
     keys.extend([
         key(
@@ -144,7 +162,11 @@ fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse>
             "SVID keys",
             "one for each SVID".to_owned(),
             "authenticate workloads, agents and operators",
-            signing(ECDSA_P256, cluster.settings().pq() == PqMode::Hybrid),
+            holders
+                .key_types(cluster)
+                .into_iter()
+                .map(Algorithm::of_key_type)
+                .collect(),
         ),
         secret(
             "cache keys",
@@ -154,20 +176,24 @@ fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse>
         ),
     ]);
     if status.backed_up_at_ms != 0 {
+        let mut algorithms = Vec::from_iter(status.backup_post_quantum().then_some(ML_KEM_768));
+        algorithms.extend([X25519, CHACHA20_POLY1305, HKDF_SHA256, HMAC_SHA256, SCRYPT]);
         keys.push(key(
             "backup keys",
             "one for each recipient".to_owned(),
             "decrypt backups in the age format; protected with scrypt if a passphrase is used",
-            vec![X25519, CHACHA20_POLY1305, HKDF_SHA256, HMAC_SHA256, SCRYPT],
+            algorithms,
         ));
     }
+    let mut tls = vec![X25519, ML_KEM_768, AES_256_GCM, SHA_384, ECDSA_P256];
+    tls.extend(has_ml_dsa_root(cluster).then_some(ML_DSA_65));
     keys.push(KeyUse {
         kind: "protocol",
         ..key(
             "TLS",
             "1.3".to_owned(),
             "protects network connections between Mintmark components",
-            vec![X25519, ML_KEM_768, AES_256_GCM, SHA_384, ECDSA_P256],
+            tls,
         )
     });
     keys
@@ -196,7 +222,10 @@ fn server_keys(server: &Member) -> Vec<KeyUse> {
             "peer key",
             id.clone(),
             &format!("authenticates {} to other servers", server.name),
-            vec![ECDSA_P256],
+            vec![match &server.peer_key {
+                Some(key) if key.post_quantum => ML_DSA_65,
+                _ => ECDSA_P256,
+            }],
         ),
         key(
             "vault key",
@@ -255,6 +284,16 @@ fn authority(authority: &Authority) -> Option<KeyUse> {
     })
 }
 
+fn ml_dsa_root(owner: &Authority) -> Option<KeyUse> {
+    let classical = authority(owner).filter(|_| !owner.post_quantum_certificate.is_empty())?;
+    Some(KeyUse {
+        name: "ML-DSA root".to_owned(),
+        purpose: "signs the authority's ML-DSA X.509-SVIDs".to_owned(),
+        algorithms: vec![ML_DSA_65],
+        ..classical
+    })
+}
+
 /// Lists each distinct key in the upstream chains, along with the signature algorithms it has used.
 fn upstream_keys(authorities: &[Authority]) -> Vec<KeyUse> {
     let mut keys: Vec<KeyUse> = Vec::new();
@@ -308,7 +347,13 @@ fn upstream_key(issuer_der: &[u8], signed_der: &[u8], state: &'static str) -> Ke
 }
 
 /// Renders the inventory as CycloneDX 1.6.
-fn to_cyclonedx(keys: &[KeyUse], notes: &[&str], trust_domain: &str, now: Timestamp) -> Value {
+fn to_cyclonedx(
+    keys: &[KeyUse],
+    channels: &[ChannelStatus],
+    notes: &[&str],
+    trust_domain: &str,
+    now: Timestamp,
+) -> Value {
     let mut used: BTreeMap<&str, (&Algorithm, bool)> = BTreeMap::new();
     for key in keys {
         for algorithm in &key.algorithms {
@@ -348,6 +393,7 @@ fn to_cyclonedx(keys: &[KeyUse], notes: &[&str], trust_domain: &str, now: Timest
             },
         },
         "components": algorithms.chain(assets).collect::<Vec<_>>(),
+        "services": channels.iter().map(ChannelStatus::to_service).collect::<Vec<_>>(),
         "dependencies": dependencies.collect::<Vec<_>>(),
     })
 }
@@ -400,6 +446,7 @@ mod tests {
 
     use base64::Engine as _;
     use mintmark_proto::mintmark::cluster::v1::{Health, KekCopy, KekHealth};
+    use mintmark_proto::mintmark::state::v1::PqMode;
 
     use super::*;
 
@@ -412,7 +459,7 @@ mod tests {
 
     /// Returns the algorithms of each key with this name.
     fn algorithms(cluster: &ClusterWideFacts, name: &str) -> Vec<String> {
-        let keys = keys_in_use(cluster, "log", "log+1+A");
+        let keys = keys_in_use(cluster, &SvidHolders::default(), "log", "log+1+A");
         let named = keys.iter().filter(|key| key.name == name);
         named.map(KeyUse::algorithm_names).collect()
     }
@@ -459,6 +506,25 @@ mod tests {
         );
         let upstreams = upstream_keys(&cluster.authorities);
         assert!(upstreams.iter().all(|key| key.state == "active"));
+    }
+
+    #[test]
+    fn svid_keys_include_ml_dsa_only_with_an_ml_dsa_root() {
+        let mut cluster = ClusterWideFacts::default();
+        cluster.status.settings.get_or_insert_default().pq = PqMode::Hybrid.into();
+        cluster.authorities = vec![Authority {
+            state: AuthorityState::Active.into(),
+            hybrid: true,
+            ..Authority::default()
+        }];
+        assert_eq!(algorithms(&cluster, "SVID keys"), ["ECDSA-P256-SHA256"]);
+        assert!(algorithms(&cluster, "ML-DSA root").is_empty());
+        cluster.authorities[0].post_quantum_certificate = vec![1];
+        assert_eq!(
+            algorithms(&cluster, "SVID keys"),
+            ["ECDSA-P256-SHA256, ML-DSA-65"]
+        );
+        assert_eq!(algorithms(&cluster, "ML-DSA root"), ["ML-DSA-65"]);
     }
 
     #[test]
@@ -509,13 +575,20 @@ mod tests {
             .collect();
         let keys = keys_in_use(
             &cluster,
+            &SvidHolders::default(),
             "example.org/audit/1",
             "example.org/audit/1+1234abcd+AW9k",
         );
         let log = keys.iter().find(|key| key.name == "log key").unwrap();
         assert_eq!(log.id, "1234abcd");
         assert_eq!(keys.iter().filter(|key| key.name == "authority").count(), 1);
-        let bom = to_cyclonedx(&keys, &LIMITS, "example.org", Timestamp::from_unix_secs(0));
+        let bom = to_cyclonedx(
+            &keys,
+            &[],
+            &LIMITS,
+            "example.org",
+            Timestamp::from_unix_secs(0),
+        );
         let components = bom["components"].as_array().unwrap();
         let names: BTreeSet<&str> = components
             .iter()

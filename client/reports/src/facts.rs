@@ -109,7 +109,8 @@ impl ClusterWideFacts {
         let governance = send_request("read the status", response).await?;
         let grants = list_grants(&mut roles, Consistency::default()).await?;
         let operators = list_operators(&mut roles, Consistency::default()).await?;
-        let mut approvals = ApprovalsClient::new(channel.clone());
+        let mut approvals =
+            ApprovalsClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let response = approvals.get_rule(GetRuleRequest {});
         let approval_rule = send_request("read the approval rule", response).await?.rule;
         let mut sign_in =

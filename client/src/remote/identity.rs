@@ -5,12 +5,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mintmark_identity::bundle::{Bundle, BundleCertificate};
+use mintmark_identity::bundle::Bundle;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::pem;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
-use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::host::Host;
 use mintmark_workload_api::client::x509::X509Identity;
 use mintmark_workload_api::error::ClientError;
@@ -36,6 +36,15 @@ pub struct ClientIdentity {
     pub svid: Arc<X509Svid>,
     /// Description of the source, for messages.
     pub source: String,
+}
+
+impl ClientIdentity {
+    /// Trusts the servers under this identity's bundle. Without a pin, the cluster's setting cannot be authenticated, so
+    /// the identity's own key determines whether they must use ML-DSA.
+    pub fn server_trust(&self, bundle: Arc<Bundle>) -> Arc<ClusterAuthorities> {
+        let trust = ClusterAuthorities::trusting_whole_bundle(bundle);
+        Arc::new(trust.with_post_quantum(self.svid.is_post_quantum()))
+    }
 }
 
 /// An identity and its accompanying trust bundle.
@@ -116,7 +125,7 @@ fn from_directory(directory: &Path, host: &Host) -> Result<IdentityWithBundle, F
     let bundle = disk.read(&bundle).map_err(|e| unusable(&e))?;
     let anchors = pem::parse_certificates(&bundle).map_err(|e| unusable(&e))?;
     let domain = svid.spiffe_id().trust_domain();
-    let bundle = bundle_of(domain, &anchors).map_err(|e| unusable(&*e))?;
+    let (bundle, _) = Bundle::from_certificates(domain, &anchors).map_err(|e| unusable(&e))?;
     let identity = ClientIdentity {
         svid: Arc::new(svid),
         source: directory.display().to_string(),
@@ -131,14 +140,6 @@ pub fn parse_svid_files(chain: &[u8], key: &[u8]) -> Result<X509Svid, AnyError> 
     let key = PrivatePkcs8KeyDer::from_pem_slice(key)?;
     let key = SecretBytes::new(key.secret_pkcs8_der().to_vec());
     Ok(X509Svid::new(pem::parse_certificates(chain)?, key)?)
-}
-
-fn bundle_of(domain: &TrustDomain, anchors: &[CertificateDer<'_>]) -> Result<Bundle, AnyError> {
-    let mut bundle = Bundle::empty(domain.clone());
-    for anchor in anchors {
-        bundle.x509.push(BundleCertificate::parse(anchor)?);
-    }
-    Ok(bundle)
 }
 
 async fn from_agent(
@@ -173,7 +174,7 @@ fn of_agent(given: &X509Identity) -> Result<IdentityWithBundle, AnyError> {
     };
     let svid = X509Svid::new(certificates(&given.chain), given.private_key.clone())?;
     let domain = given.spiffe_id.trust_domain();
-    let bundle = bundle_of(domain, &certificates(&given.bundle))?;
+    let (bundle, _) = Bundle::from_certificates(domain, &certificates(&given.bundle))?;
     let identity = ClientIdentity {
         svid: Arc::new(svid),
         source: "the Workload API".to_owned(),

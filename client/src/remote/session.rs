@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_identity::bundle::BundleCertificate;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::{KeyAlgorithm, KeyError, SigningKey};
 use mintmark_identity::pem;
@@ -14,9 +15,9 @@ use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_proto::mintmark::signin::v1::{RenewRequest, Session as IssuedSession};
+use mintmark_runtime::csr::signing_request;
 use mintmark_runtime::disk::DiskLock;
 use mintmark_runtime::host::Host;
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
@@ -77,8 +78,8 @@ pub struct SessionKey {
 }
 
 impl SessionKey {
-    pub fn generate() -> Result<Self, Failure> {
-        Self::of(SigningKey::generate(KeyAlgorithm::EcP256))
+    pub fn generate(algorithm: KeyAlgorithm) -> Result<Self, Failure> {
+        Self::of(SigningKey::generate(algorithm))
     }
 
     fn of(key: Result<SigningKey, KeyError>) -> Result<Self, Failure> {
@@ -91,15 +92,8 @@ impl SessionKey {
             .with_cause(cause)
         };
         let key = key.map_err(|e| unusable(&e))?;
-        let pkcs8 = key.to_pkcs8().map_err(|e| unusable(&e))?;
         // Leave the subject empty: the servers determine the identity.
-        let request = || {
-            let mut params = CertificateParams::new(Vec::new())?;
-            params.distinguished_name = DistinguishedName::new();
-            let pair = KeyPair::try_from(pkcs8.as_slice())?;
-            Ok::<_, rcgen::Error>(params.serialize_request(&pair)?.der().to_vec())
-        };
-        let csr = request().map_err(|e| unusable(&e))?;
+        let csr = signing_request(&key, None, Vec::new()).map_err(|e| unusable(&e))?;
         Ok(Self { key, csr })
     }
 
@@ -232,6 +226,14 @@ async fn renewed(
     // Check that the session file is writable first, because the refresh token may be single-use and its replacement
     // must be saved.
     session.write(cluster)?;
+    if identity.svid.is_post_quantum() {
+        let trust = load_or_fetch_trust(cluster, &remote.servers, true, host).await?;
+        if !trust.authorities.is_post_quantum() {
+            return Err(session_ended_error(
+                "it has an ML-DSA key, and the cluster has left `--pq full`",
+            ));
+        }
+    }
     let (given, refresh_token) = next(&session, &identity, renewal, remote, cluster, host).await?;
     let session = SignInSession {
         certificate: pem::encode_certificates(&given.certificate_chain),
@@ -342,6 +344,7 @@ pub fn signed_in_identity(context: &ClientContext) -> Result<ClientIdentity, Fai
 /// even after the session is rejected, because the list of authorities is public.
 pub async fn is_session_signed_by_revoked_authority(
     authority_id: &str,
+    post_quantum_root: &[u8],
     context: &ClientContext,
 ) -> Result<bool, Failure> {
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
@@ -352,7 +355,13 @@ pub async fn is_session_signed_by_revoked_authority(
     let leaf = leaf.and_then(|leaf| Certificate::parse(leaf.as_ref()).ok());
     let signer = leaf.and_then(|leaf| leaf.content.authority_key_id.as_ref().map(hex::encode));
     let now = context.now();
-    if signer.as_deref() != Some(authority_id) || own.validity().not_after <= now {
+    let expected = match own.is_post_quantum() {
+        true => BundleCertificate::parse(post_quantum_root)
+            .map(|root| root.id().to_owned())
+            .unwrap_or_default(),
+        false => authority_id.to_owned(),
+    };
+    if signer != Some(expected) || own.validity().not_after <= now {
         return Ok(false);
     }
     let known = load_or_fetch_trust(named, &remote.servers, true, &context.host).await?;
@@ -375,7 +384,7 @@ mod tests {
     use mintmark_identity::spiffe_id::SpiffeId;
     use mintmark_runtime::disk::Disk as _;
     use mintmark_runtime::testing::{FakeIdentityProvider, MemoryHost, Rules};
-    use rcgen::{KeyUsagePurpose, SanType};
+    use rcgen::{CertificateParams, KeyPair, KeyUsagePurpose, SanType};
 
     use super::*;
     use crate::remote::contexts::{ClusterContext, ContextName, Contexts};
@@ -388,7 +397,7 @@ mod tests {
 
     /// A session whose SVID ends in this many minutes.
     fn session(minutes: i64, renewal: Option<RefreshCredentials>) -> SignInSession {
-        let key = SessionKey::generate().unwrap();
+        let key = SessionKey::generate(KeyAlgorithm::EcP256).unwrap();
         let pair = KeyPair::try_from(key.key.to_pkcs8().unwrap().as_slice()).unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         let id = "spiffe://example.org/mintmark/operator/1"

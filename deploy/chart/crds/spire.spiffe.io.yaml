@@ -66,6 +66,8 @@ spec:
                 className: {type: string, description: "Class of the controller that handles this resource."}
                 admin: {type: boolean, description: "Whether the pods may administer the servers."}
                 downstream: {type: boolean, description: "Whether the pods are downstream servers."}
+                keyType: {type: string, enum: [ec-p256, ec-p384, rsa-2048, ml-dsa-65], description: "Key type of X.509-SVIDs. A Mintmark extension."}
+                requirePostQuantum: {type: boolean, description: "Whether the workloads receive only ML-DSA roots. A Mintmark extension."}
             status:
               type: object
               properties:
@@ -112,6 +114,8 @@ spec:
                 admin: {type: boolean}
                 downstream: {type: boolean}
                 storeSVID: {type: boolean}
+                keyType: {type: string, enum: [ec-p256, ec-p384, rsa-2048, ml-dsa-65], description: "Key type of X.509-SVIDs. A Mintmark extension."}
+                requirePostQuantum: {type: boolean, description: "Whether the workloads receive only ML-DSA roots. A Mintmark extension."}
                 className: {type: string}
             status:
               type: object

@@ -23,7 +23,8 @@ const ACTIONS: &str = "\
     request.allow request.approve request.confirm request.deny request.emergency request.expire request.open \
     request.unconfirmed request.void secret.allow secret.create secret.delete secret.read secret.release \
     secret.rotate secret.update secret.withdraw server.admit server.change server.compromise server.forget \
-    server.remove server.svid-prefix settings.change state.prune svid.issue svid.mint token.create token.exchange \
+    server.remove server.renew-key server.retire-key \
+    server.svid-prefix settings.change state.prune svid.issue svid.mint token.create token.exchange \
     token.revoke tpm.create tpm.delete trust-domain-key.confirm trust-domain-key.prepare vault.drop vault.put \
     vault.rekey vault.reseal vault.wrap wit.issue witnesses.change x509.issue";
 

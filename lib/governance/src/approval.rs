@@ -6,7 +6,7 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::jose::JwsAlgorithm;
-use mintmark_identity::key_manager::{KeyAlgorithm, KeyError, SigningKey};
+use mintmark_identity::key_manager::{KeyAlgorithm, KeyError, SigningKey, verify_signature};
 use mintmark_identity::random_id;
 use sha2::{Digest as _, Sha256};
 
@@ -83,12 +83,15 @@ impl ActionStatement<'_> {
 /// Signs an approval of the action with this hash.
 ///
 /// # Errors
-/// [`KeyError`] if signing fails or the key is not an ES256 key.
+/// [`KeyError`] if signing fails or the key is neither P-256 nor ML-DSA-65.
 pub fn sign_approval(key: &SigningKey, action_sha256: &[u8; 32]) -> Result<Vec<u8>, KeyError> {
-    if key.algorithm() != KeyAlgorithm::EcP256 {
-        return Err(KeyError::Failed("signing with ES256".to_owned()));
+    match key.algorithm() {
+        KeyAlgorithm::EcP256 => key.sign_jws(&message(action_sha256)),
+        KeyAlgorithm::MlDsa65 => key.sign(&message(action_sha256)),
+        other => Err(KeyError::Failed(format!(
+            "{other} keys cannot sign approvals"
+        ))),
     }
-    key.sign_jws(&message(action_sha256))
 }
 
 /// Verifies that the holder of the key in `spki` approved the action with this hash.
@@ -100,8 +103,26 @@ pub fn verify_approval(
     action_sha256: &[u8; 32],
     signature: &[u8],
 ) -> Result<(), ApprovalError> {
+    if is_ml_dsa(spki) {
+        return verify_signature(spki, &message(action_sha256), signature)
+            .map_err(|_| ApprovalError);
+    }
     let verified = JwsAlgorithm::Es256.verify(spki, &message(action_sha256), signature);
     verified.map_err(|_| ApprovalError)
+}
+
+/// Returns an approval's key and signature as its audit event records them. With ML-DSA they exceed the size of an
+/// event, so it contains their SHA-256 hashes.
+#[must_use]
+pub fn logged_key_and_signature(spki: &[u8], signature: &[u8]) -> [Vec<u8>; 2] {
+    [spki, signature].map(|part| match is_ml_dsa(spki) {
+        true => Sha256::digest(part).to_vec(),
+        false => part.to_vec(),
+    })
+}
+
+fn is_ml_dsa(spki: &[u8]) -> bool {
+    KeyAlgorithm::from_spki(spki) == Some(KeyAlgorithm::MlDsa65)
 }
 
 fn message(action_sha256: &[u8; 32]) -> Vec<u8> {
@@ -141,6 +162,17 @@ mod tests {
         }
         let edwards = SigningKey::generate(KeyAlgorithm::Ed25519).unwrap();
         assert!(sign_approval(&edwards, &action).is_err());
+    }
+
+    #[test]
+    fn an_ml_dsa_approval_verifies_and_is_logged_as_hashes() {
+        let key = SigningKey::generate(KeyAlgorithm::MlDsa65).unwrap();
+        let (spki, action) = (key.spki_der(), STATEMENT.sha256());
+        let signature = sign_approval(&key, &action).unwrap();
+        assert_eq!(verify_approval(spki, &action, &signature), Ok(()));
+        assert!(verify_approval(spki, &[0; 32], &signature).is_err());
+        let hashes = [spki, &signature].map(|part| Sha256::digest(part).to_vec());
+        assert_eq!(logged_key_and_signature(spki, &signature), hashes);
     }
 
     #[test]

@@ -17,6 +17,8 @@ const FORMAT_VERSION: u8 = 1;
 pub struct AuthorityKey {
     native: SigningKey,
     alternative: Option<SigningKey>,
+    /// Only a hybrid key can have one.
+    post_quantum: Option<SigningKey>,
 }
 
 impl AuthorityKey {
@@ -33,6 +35,7 @@ impl AuthorityKey {
         Ok(Self {
             native: SigningKey::generate(KeyAlgorithm::EcP256)?,
             alternative,
+            post_quantum: None,
         })
     }
 
@@ -44,6 +47,7 @@ impl AuthorityKey {
         Ok(Self {
             native: SigningKey::generate(KeyAlgorithm::Rsa2048)?,
             alternative: None,
+            post_quantum: None,
         })
     }
 
@@ -64,7 +68,37 @@ impl AuthorityKey {
         Ok(Self {
             native,
             alternative,
+            post_quantum: None,
         })
+    }
+
+    /// Adds a separate ML-DSA-65 key for the authority's pure ML-DSA root.
+    ///
+    /// # Errors
+    /// [`KeyError::Malformed`] unless this is a hybrid key, or [`KeyError::Failed`].
+    pub fn with_post_quantum_key(mut self) -> Result<Self, KeyError> {
+        if !self.is_hybrid() {
+            return Err(KeyError::Malformed);
+        }
+        self.post_quantum = Some(SigningKey::generate(KeyAlgorithm::MlDsa65)?);
+        Ok(self)
+    }
+
+    /// Returns the key of the pure ML-DSA root, if the authority has one.
+    #[must_use]
+    pub const fn post_quantum(&self) -> Option<&SigningKey> {
+        self.post_quantum.as_ref()
+    }
+
+    /// Returns the native and alternative keys for a certificate with this signature algorithm.
+    pub(crate) const fn keys_for(
+        &self,
+        algorithm: KeyAlgorithm,
+    ) -> (&SigningKey, Option<&SigningKey>) {
+        match (algorithm, self.post_quantum()) {
+            (KeyAlgorithm::MlDsa65, Some(key)) => (key, None),
+            _ => (self.native(), self.alternative()),
+        }
     }
 
     /// Returns the classical key, whose signatures every verifier supports.
@@ -91,7 +125,9 @@ impl AuthorityKey {
     /// # Errors
     /// [`KeyError::Failed`].
     pub fn to_bytes(&self) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-        let keys = std::iter::once(&self.native).chain(&self.alternative);
+        let keys = std::iter::once(&self.native)
+            .chain(&self.alternative)
+            .chain(&self.post_quantum);
         let keys: Vec<_> = keys.map(SigningKey::to_pkcs8).collect::<Result<_, _>>()?;
         // Allocate once: growing the buffer would leave copies of the key in memory that is never zeroized.
         let length = keys.iter().map(|key| key.len().saturating_add(2)).sum();
@@ -117,19 +153,17 @@ impl AuthorityKey {
         let native = take(&mut rest)?;
         let native = SigningKey::from_pkcs8(KeyAlgorithm::EcP256, native)
             .or_else(|_| SigningKey::from_pkcs8(KeyAlgorithm::Rsa2048, native))?;
-        let alternative = if rest.is_empty() {
-            None
-        } else {
-            Some(SigningKey::from_pkcs8(
-                KeyAlgorithm::MlDsa65,
-                take(&mut rest)?,
-            )?)
+        let mut next_ml_dsa = || match rest.is_empty() {
+            true => Ok(None),
+            false => SigningKey::from_pkcs8(KeyAlgorithm::MlDsa65, take(&mut rest)?).map(Some),
         };
+        let (alternative, post_quantum) = (next_ml_dsa()?, next_ml_dsa()?);
         let is_rsa = native.algorithm() == KeyAlgorithm::Rsa2048;
         if rest.is_empty() && !(is_rsa && alternative.is_some()) {
             Ok(Self {
                 native,
                 alternative,
+                post_quantum,
             })
         } else {
             Err(KeyError::Malformed)
@@ -157,10 +191,15 @@ mod tests {
             AuthorityKey::generate(false),
             AuthorityKey::generate(true),
             AuthorityKey::generate_rsa(),
+            AuthorityKey::generate(true).and_then(AuthorityKey::with_post_quantum_key),
         ];
         for key in kinds.map(Result::unwrap) {
             let again = AuthorityKey::from_bytes(&key.to_bytes().unwrap()).unwrap();
             assert_eq!(again.is_hybrid(), key.is_hybrid());
+            assert_eq!(
+                again.post_quantum().map(SigningKey::spki_der),
+                key.post_quantum().map(SigningKey::spki_der)
+            );
             assert_eq!(again.native().spki_der(), key.native().spki_der());
             assert_eq!(
                 again.alternative().map(SigningKey::spki_der),

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use der::{Reader as _, SliceReader};
+use rustls_pki_types::CertificateDer;
 
+use self::document::{SkipReason, SkippedKey};
 use crate::clock::Timestamp;
 use crate::jose::JwsAlgorithm;
 use crate::jose::jwk::{Jwk, JwkError};
@@ -70,6 +72,12 @@ impl BundleCertificate {
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
+    }
+
+    /// Returns true if the anchor's own key is ML-DSA-65. A hybrid anchor does not count.
+    #[must_use]
+    pub const fn is_post_quantum(&self) -> bool {
+        self.public_key.is_ml_dsa()
     }
 
     /// The anchor's public key.
@@ -153,8 +161,10 @@ impl JwtAuthority {
 pub struct Bundle {
     /// The trust domain that the authorities belong to.
     pub trust_domain: TrustDomain,
-    /// Authorities for X.509-SVIDs.
+    /// Classical and hybrid authorities for X.509-SVIDs.
     pub x509: Vec<BundleCertificate>,
+    /// ML-DSA-65 authorities for X.509-SVIDs. They are separate because some consumers reject a bundle that has one.
+    pub post_quantum: Vec<BundleCertificate>,
     /// Authorities for JWT-SVIDs.
     pub jwt: Vec<JwtAuthority>,
     /// Authorities for WIT-SVIDs.
@@ -172,6 +182,7 @@ impl Bundle {
         Self {
             trust_domain,
             x509: Vec::new(),
+            post_quantum: Vec::new(),
             jwt: Vec::new(),
             wit: Vec::new(),
             sequence: None,
@@ -182,7 +193,10 @@ impl Bundle {
     /// Whether there is no authority of any kind.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.x509.is_empty() && self.jwt.is_empty() && self.wit.is_empty()
+        self.x509.is_empty()
+            && self.post_quantum.is_empty()
+            && self.jwt.is_empty()
+            && self.wit.is_empty()
     }
 
     /// Returns true if the bundles differ in anything other than their sequence number, in which case publishing this
@@ -191,9 +205,56 @@ impl Bundle {
     pub fn differs_from(&self, other: &Self) -> bool {
         self.trust_domain != other.trust_domain
             || self.x509 != other.x509
+            || self.post_quantum != other.post_quantum
             || self.jwt != other.jwt
             || self.wit != other.wit
             || self.refresh_hint != other.refresh_hint
+    }
+
+    /// Iterates over the classical X.509 authorities, and then over the ML-DSA ones.
+    pub fn all_x509_authorities(&self) -> impl Iterator<Item = &BundleCertificate> + Clone {
+        self.x509.iter().chain(&self.post_quantum)
+    }
+
+    /// Returns a copy without the classical X.509 authorities.
+    #[must_use]
+    pub fn post_quantum_only(&self) -> Self {
+        Self {
+            x509: Vec::new(),
+            ..self.clone()
+        }
+    }
+
+    /// Adds an anchor to the list for its key type.
+    pub fn add_x509_authority(&mut self, anchor: BundleCertificate) {
+        match anchor.is_post_quantum() {
+            true => self.post_quantum.push(anchor),
+            false => self.x509.push(anchor),
+        }
+    }
+
+    /// Builds a bundle from CA certificates, and also returns those that were skipped for an unsupported algorithm.
+    ///
+    /// # Errors
+    /// Fails if a certificate is invalid for another reason, or if all of them would be skipped.
+    pub fn from_certificates(
+        trust_domain: &TrustDomain,
+        certificates: &[CertificateDer<'_>],
+    ) -> Result<(Self, Vec<SkippedKey>), AnchorError> {
+        let mut bundle = Self::empty(trust_domain.clone());
+        let mut skipped = Vec::new();
+        for (index, certificate) in certificates.iter().enumerate() {
+            let may_skip = skipped.len().saturating_add(1) < certificates.len();
+            match BundleCertificate::parse(certificate) {
+                Ok(anchor) => bundle.add_x509_authority(anchor),
+                Err(error) if may_skip && error.is_unsupported_algorithm() => {
+                    let reason = SkipReason::InvalidAnchor(error);
+                    skipped.push(SkippedKey { index, reason });
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((bundle, skipped))
     }
 
     /// Returns the JWT authority with this key ID.
@@ -205,8 +266,7 @@ impl Bundle {
     /// Returns the anchors as concatenated DER certificates, as sent by the Workload API.
     #[must_use]
     pub fn x509_der_concat(&self) -> Vec<u8> {
-        self.x509
-            .iter()
+        self.all_x509_authorities()
             .flat_map(|anchor| anchor.certificate.iter().copied())
             .collect()
     }
@@ -218,13 +278,16 @@ impl Bundle {
     }
 
     fn shares_authority_with(&self, other: &Self) -> bool {
-        let x509 =
-            |mine: &BundleCertificate| other.x509.iter().any(|o| o.public_key == mine.public_key);
+        let x509 = |mine: &BundleCertificate| {
+            other
+                .all_x509_authorities()
+                .any(|o| o.public_key == mine.public_key)
+        };
         let keys = |mine: &JwtAuthority| {
             let theirs = other.jwt.iter().chain(&other.wit);
             theirs.into_iter().any(|o| o.public_key == mine.public_key)
         };
-        self.x509.iter().any(x509) || self.jwt.iter().chain(&self.wit).any(keys)
+        self.all_x509_authorities().any(x509) || self.jwt.iter().chain(&self.wit).any(keys)
     }
 }
 

@@ -23,6 +23,8 @@ use crate::trust_domain::TrustDomain;
 
 /// The document member that lists the authorities. A reader that ignores it sees an ordinary bundle document.
 const AUTHORITIES_MEMBER: &str = "mintmark_authorities";
+/// The document member that is present while servers must authenticate with ML-DSA.
+const POST_QUANTUM_MEMBER: &str = "mintmark_post_quantum";
 
 /// SHA-256 of an entire DER certificate. Key identifiers are not used because they are chosen by whoever creates the
 /// certificate.
@@ -38,6 +40,7 @@ pub struct ClusterAuthorities {
     bundle: Arc<Bundle>,
     /// `None` if the bundle's source did not list the authorities.
     authorities: Option<Arc<BTreeSet<CertificateHash>>>,
+    post_quantum: bool,
 }
 
 #[derive(Serialize)]
@@ -46,6 +49,8 @@ struct DocumentWithAuthorities {
     bundle: BundleDocumentJson,
     #[serde(skip_serializing_if = "Option::is_none")]
     mintmark_authorities: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    mintmark_post_quantum: bool,
 }
 
 impl ClusterAuthorities {
@@ -55,6 +60,7 @@ impl ClusterAuthorities {
         Self {
             bundle,
             authorities: Some(Arc::new(authorities)),
+            post_quantum: false,
         }
     }
 
@@ -67,7 +73,23 @@ impl ClusterAuthorities {
         Self {
             bundle,
             authorities: None,
+            post_quantum: false,
         }
+    }
+
+    /// Sets whether servers must authenticate with ML-DSA.
+    #[must_use]
+    pub const fn with_post_quantum(mut self, post_quantum: bool) -> Self {
+        self.post_quantum = post_quantum;
+        self
+    }
+
+    /// Returns true if servers must authenticate with ML-DSA, and issue ML-DSA SVIDs to their clients.
+    ///
+    /// The requirement is part of the bundle document, so only a newer, authenticated bundle can lift it.
+    #[must_use]
+    pub fn is_post_quantum(&self) -> bool {
+        self.post_quantum || self.bundle.x509.is_empty() && !self.bundle.post_quantum.is_empty()
     }
 
     /// Returns the bundle that is served to workloads.
@@ -82,16 +104,17 @@ impl ClusterAuthorities {
         Self {
             bundle,
             authorities: self.authorities.clone(),
+            post_quantum: self.post_quantum,
         }
     }
 
-    /// Returns true if both trust the same authorities, regardless of their bundles.
+    /// Returns true if both trust the same authorities for servers and for clients, regardless of their bundles.
     #[must_use]
     pub fn has_same_authorities(&self, other: &Self) -> bool {
-        self.authorities == other.authorities
+        self.authorities == other.authorities && self.post_quantum == other.post_quantum
     }
 
-    /// Returns true if [`Self::verify`] accepts every chain that `earlier` accepts. A taint makes no difference.
+    /// Returns true if [`Self::verify`] accepts every client that `earlier` accepts. A taint makes no difference.
     #[must_use]
     pub fn includes(&self, earlier: &Self) -> bool {
         let listed = self.authorities.as_ref().zip(earlier.authorities.as_ref());
@@ -131,7 +154,12 @@ impl ClusterAuthorities {
         now: Timestamp,
         usage: Usage,
     ) -> Result<VerifiedX509Svid, X509SvidError> {
-        let bundles = BundleSet::from_iter([Arc::clone(&self.bundle)]);
+        // Clients may remain classical, because older agents and SPIRE's agents have no other keys.
+        let bundle = match usage == Usage::Server && self.post_quantum {
+            true => Arc::new(self.bundle.post_quantum_only()),
+            false => Arc::clone(&self.bundle),
+        };
+        let bundles = BundleSet::from_iter([bundle]);
         let policy = VerificationPolicy::default();
         let authorities = self.authorities.as_deref();
         verify_signed_by(authorities, chain, &bundles, now, usage, &policy)
@@ -170,6 +198,7 @@ impl ClusterAuthorities {
         let trust = Self {
             bundle,
             authorities,
+            post_quantum: object.get(POST_QUANTUM_MEMBER).is_some(),
         };
         Ok((trust, skipped))
     }
@@ -181,6 +210,7 @@ impl ClusterAuthorities {
         to_json(&DocumentWithAuthorities {
             bundle: (&*self.bundle).into(),
             mintmark_authorities: listed.map(|all| all.iter().map(hex::encode).collect()),
+            mintmark_post_quantum: self.post_quantum,
         })
     }
 }
@@ -199,7 +229,9 @@ mod tests {
         let bundle = Arc::new(bundle);
         let listing = ClusterAuthorities::new(Arc::clone(&bundle), [&b"one"[..], b"two"]);
         let silent = ClusterAuthorities::trusting_whole_bundle(Arc::clone(&bundle));
-        for trust in [&listing, &silent] {
+        let strict = listing.clone().with_post_quantum(true);
+        assert!(!strict.has_same_authorities(&listing));
+        for trust in [&listing, &silent, &strict] {
             let document = trust.to_document();
             let (read, skipped) = ClusterAuthorities::from_document(&domain, &document).unwrap();
             assert!(skipped.is_empty());

@@ -4,6 +4,8 @@
 //! that passes [`RegistrationEntry::validate`] refers only to its own trust domain, and does not assign an identity
 //! that is reserved for servers and agents.
 
+mod key_type;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
@@ -14,6 +16,8 @@ use crate::clock::Timestamp;
 use crate::selector::{Selector, Selectors};
 use crate::spiffe_id::SpiffeId;
 use crate::trust_domain::TrustDomain;
+
+pub use key_type::{KeyType, KeyTypeError};
 
 /// Maximum length of an entry ID in bytes.
 pub const ENTRY_ID_BYTES_MAX: usize = 255;
@@ -126,6 +130,10 @@ pub struct RegistrationEntry {
     pub disable_x509_svid_prefetch: bool,
     /// Whether its JWT-SVIDs carry a `jti`.
     pub jwt_svid_include_jti: bool,
+    /// The key type of its X.509-SVIDs.
+    pub key_type: KeyType,
+    /// Whether its workloads receive only ML-DSA roots, and therefore reject peers with classical certificates.
+    pub require_post_quantum: bool,
 }
 
 /// An error validating an entry.
@@ -204,6 +212,22 @@ pub enum EntryError {
         /// In bytes.
         length: usize,
     },
+    /// The workload's own SVID would not chain to the roots that it receives.
+    #[error("require_post_quantum needs key type ml-dsa-65, but the entry has {key_type}")]
+    RequirementWithClassicalKey {
+        /// The entry's key type.
+        key_type: KeyType,
+    },
+    /// A downstream entry has an ML-DSA key.
+    #[error(
+        "key type ml-dsa-65 cannot be combined with downstream: only the classical authority signs intermediate CAs"
+    )]
+    PostQuantumDownstream,
+    /// A node alias has a key type, although no SVID is issued for it.
+    #[error(
+        "a node alias has no SVID, so it cannot have a key type; set it on the entries under the alias"
+    )]
+    AliasWithKeyType,
 }
 
 impl RegistrationEntry {
@@ -220,6 +244,20 @@ impl RegistrationEntry {
             return Err(EntryError::HintTooLong {
                 length: self.hint.len(),
             });
+        }
+        self.validate_key_type()
+    }
+
+    fn validate_key_type(&self) -> Result<(), EntryError> {
+        let key_type = self.key_type;
+        if self.require_post_quantum && !key_type.is_post_quantum() {
+            return Err(EntryError::RequirementWithClassicalKey { key_type });
+        }
+        if self.parent_id.is_server() && key_type != KeyType::default() {
+            return Err(EntryError::AliasWithKeyType);
+        }
+        if self.downstream && key_type.is_post_quantum() {
+            return Err(EntryError::PostQuantumDownstream);
         }
         Ok(())
     }
@@ -364,6 +402,8 @@ mod tests {
             created_at: Timestamp::UNIX_EPOCH,
             disable_x509_svid_prefetch: false,
             jwt_svid_include_jti: false,
+            key_type: KeyType::default(),
+            require_post_quantum: false,
         }
     }
 
@@ -493,6 +533,22 @@ mod tests {
         assert_eq!(fault(|e| e.hint = "é".repeat(512)), Ok(()));
         let long = fault(|e| e.hint = "é".repeat(513));
         assert_eq!(long, Err(EntryError::HintTooLong { length: 1_026 }));
+    }
+
+    #[test]
+    fn only_ml_dsa_entries_can_require_post_quantum_and_they_cannot_be_downstream() {
+        for key_type in KeyType::ALL {
+            assert_eq!(KeyType::from_field(key_type.as_field()), Ok(key_type));
+            let required = fault(|e| (e.key_type, e.require_post_quantum) = (key_type, true));
+            assert_eq!(required.is_ok(), key_type == KeyType::MlDsa65);
+            let downstream = fault(|e| (e.key_type, e.downstream) = (key_type, true));
+            assert_eq!(downstream.is_ok(), key_type != KeyType::MlDsa65);
+        }
+        let alias = fault(|e| {
+            (e.key_type, e.parent_id) = (KeyType::EcP384, SpiffeId::server_id(&domain()))
+        });
+        assert_eq!(alias, Err(EntryError::AliasWithKeyType));
+        assert!("ed25519".parse::<KeyType>().is_err());
     }
 
     #[test]

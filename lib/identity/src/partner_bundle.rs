@@ -1,7 +1,7 @@
 //! Parses an operator-supplied bundle for a federation partner, and detects when a new bundle is needed.
 
+use crate::bundle::Bundle;
 use crate::bundle::document::{SkipReason, SkippedKey};
-use crate::bundle::{Bundle, BundleCertificate};
 use crate::pem;
 use crate::trust_domain::TrustDomain;
 
@@ -26,18 +26,15 @@ pub fn parse_bundle(
     if certificates.is_empty() {
         return Err("it is neither a SPIFFE bundle nor PEM certificates".to_owned());
     }
-    let mut bundle = Bundle::empty(trust_domain.clone());
-    for certificate in certificates {
-        let anchor = BundleCertificate::parse(&certificate);
-        bundle.x509.push(anchor.map_err(|error| error.to_string())?);
-    }
+    let read = Bundle::from_certificates(trust_domain, &certificates);
+    let (bundle, unsupported) = read.map_err(|error| error.to_string())?;
     let skipped = pem::skipped_blocks(text).map(|(index, label)| SkippedKey {
         index,
         reason: SkipReason::NotACertificate {
             label: label.to_owned(),
         },
     });
-    Ok((bundle, skipped.collect()))
+    Ok((bundle, skipped.chain(unsupported).collect()))
 }
 
 /// Returns true if the recorded problem will persist across retries until an operator supplies a new bundle or CA.

@@ -25,6 +25,7 @@ use crate::bundle::BundleSet;
 use crate::clock::Clock;
 use crate::cluster_trust::ClusterAuthorities;
 use crate::spiffe_id::SpiffeId;
+use crate::svid::x509::peer_certificate::VerifiedPeer;
 use crate::svid::x509::verify::VerificationPolicy;
 use crate::svid::x509::x509_svid::X509Svid;
 
@@ -37,6 +38,11 @@ pub use verifier::{PeerRejected, PeerVerification};
 pub trait SvidSource: Send + Sync + fmt::Debug {
     /// The SVID to present now, if there is one.
     fn svid(&self) -> Option<Arc<X509Svid>>;
+
+    /// The SVID that a server presents instead to a client that accepts only ML-DSA-65.
+    fn post_quantum_svid(&self) -> Option<Arc<X509Svid>> {
+        None
+    }
 }
 
 /// Supplies the trust bundles. Queried on every handshake.
@@ -55,6 +61,12 @@ pub trait ClusterAuthoritiesSource: Send + Sync + fmt::Debug {
 pub trait TrustDomainKeySource: Send + Sync + fmt::Debug {
     /// Returns the DER certificates: normally one, and two during a key rotation.
     fn trust_domain_certificates(&self) -> Arc<Vec<Vec<u8>>>;
+
+    /// Returns false if the server that was dialled presents a key that is no longer its own. Callers are checked on
+    /// every request instead.
+    fn accepts_server(&self, _peer: &VerifiedPeer) -> bool {
+        true
+    }
 }
 
 impl SvidSource for Arc<X509Svid> {
@@ -276,6 +288,16 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
 #[macro_export]
 macro_rules! tls13_signatures {
     () => {
+        $crate::tls13_signatures!(verification);
+
+        fn supported_verify_schemes(&self) -> Vec<::rustls::SignatureScheme> {
+            let provider = $crate::tls::crypto_provider();
+            provider
+                .signature_verification_algorithms
+                .supported_schemes()
+        }
+    };
+    (verification) => {
         fn verify_tls12_signature(
             &self,
             _message: &[u8],
@@ -294,12 +316,16 @@ macro_rules! tls13_signatures {
             let algorithms = $crate::tls::crypto_provider().signature_verification_algorithms;
             ::rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
         }
-
-        fn supported_verify_schemes(&self) -> Vec<::rustls::SignatureScheme> {
-            let algorithms = $crate::tls::crypto_provider().signature_verification_algorithms;
-            algorithms.supported_schemes()
-        }
     };
+}
+
+/// With our own servers, X25519MLKEM768 is the only key exchange, because every release supports it.
+fn provider_for(trust: &PeerVerification) -> Arc<CryptoProvider> {
+    let mut provider = crypto_provider();
+    if !matches!(trust, PeerVerification::Bundles(_)) {
+        Arc::make_mut(&mut provider).kx_groups = vec![aws_lc_rs::kx_group::X25519MLKEM768];
+    }
+    provider
 }
 
 fn server(
@@ -308,7 +334,7 @@ fn server(
     trust: PeerVerification,
     client_auth: ClientAuth,
 ) -> Result<ServerConfig, TlsConfigError> {
-    let provider = crypto_provider();
+    let provider = provider_for(&trust);
     let verifier = ChainVerifier { trust, client_auth };
     let mut config = ServerConfig::builder_with_details(provider, time_provider(clock))
         .with_protocol_versions(&[&TLS13])?
@@ -325,7 +351,7 @@ fn client(
     identity: Option<Arc<dyn SvidSource>>,
     trust: PeerVerification,
 ) -> Result<ClientConfig, TlsConfigError> {
-    let provider = crypto_provider();
+    let provider = provider_for(&trust);
     let verifier = ChainVerifier {
         trust,
         // Unused on the client side.

@@ -77,6 +77,8 @@ pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
         | Body::BeginEpoch(_)
         | Body::ChangeIncident(_)
         | Body::ConfirmTrustDomainKey(_)
+        | Body::RenewPeerKey(_)
+        | Body::RetirePeerKey(_)
         | Body::CreateApiKey(_)
         | Body::CreateDelegation(_)
         | Body::CreateJoinToken(_)

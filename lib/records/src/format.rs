@@ -68,6 +68,8 @@ pub const FORMAT_DUTIES_AFTER_CLOSING: u32 = 7;
 pub const FORMAT_ROTATION_DEADLINES: u32 = 8;
 /// First format in which the audit log can be archived, and in which servers can release old events.
 pub const FORMAT_AUDIT_ARCHIVE: u32 = 8;
+/// First format with ML-DSA roots, key types for entries, and renewable peer keys.
+pub const FORMAT_POST_QUANTUM: u32 = 8;
 
 /// Returns the earliest format that supports all the fields set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {
@@ -77,7 +79,9 @@ pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authorit
             one.tainted_at_ms,
             one.taint_spread_seconds,
         );
-        if one.proxy_svid_ttl_seconds != 0 {
+        if !one.post_quantum_certificate.is_empty() {
+            FORMAT_POST_QUANTUM
+        } else if one.proxy_svid_ttl_seconds != 0 {
             FORMAT_MESH_PROXIES
         } else if !one.imported_from.is_empty() || one.offline {
             FORMAT_GUARDS
@@ -99,6 +103,7 @@ pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authorit
 /// Returns the earliest format that supports all the fields set in this server's record.
 pub fn server_format(server: Option<&Server>) -> u32 {
     match server {
+        Some(server) if server.peer_key_renewal.is_some() => FORMAT_POST_QUANTUM,
         Some(server) if server.kek_migration.is_some() => FORMAT_GUARDS,
         Some(server) if server.non_voter => FORMAT_NON_VOTERS,
         Some(server) if server.compromised => FORMAT_AUTHORITY_REPLACEMENT,

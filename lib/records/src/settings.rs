@@ -34,6 +34,7 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 19] {
     let pq = match settings.pq() {
         PqMode::Off => "off",
         PqMode::Hybrid => "hybrid",
+        PqMode::Full => "full",
     };
     [
         ("ttl.ca", duration(settings.ca_ttl_seconds)),

@@ -36,6 +36,8 @@ pub enum ServerJob {
     OtherCluster,
     /// A member holds committed changes that its leader lacks.
     LostCommits,
+    /// Renewing this server's peer key.
+    PeerKey,
 }
 
 impl ServerJob {
@@ -56,6 +58,7 @@ impl ServerJob {
             Self::KubernetesCluster => "kubernetes-cluster",
             Self::OtherCluster => "other-cluster",
             Self::LostCommits => "lost-commits",
+            Self::PeerKey => "peer-key",
         }
     }
 }

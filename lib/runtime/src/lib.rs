@@ -10,6 +10,7 @@ pub mod boot_instant;
 pub mod caller_log;
 pub mod child;
 pub mod config;
+pub mod csr;
 pub mod daemon;
 pub mod dial;
 pub mod disk;

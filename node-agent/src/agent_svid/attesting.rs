@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 
 use tonic::{Code, Status};
 
+use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_proto::key_binding::is_binding_method;
 use mintmark_runtime::grpc::status::describe_with_causes;
 
@@ -42,7 +43,10 @@ impl AgentSvidManager {
     ) -> Result<StoredIdentity, AttemptFailure> {
         let method = self.attestor.as_ref().map(|attestor| attestor.method());
         // Without a valid SVID, only the same key shows servers that this agent has not been replaced.
-        let key = if step == IdentityStep::Resume && method.is_some_and(is_binding_method) {
+        let key = if step == IdentityStep::Resume
+            && method.is_some_and(is_binding_method)
+            && self.can_recertify(identity)
+        {
             let (pkcs8, id) = (identity.svid.private_key(), identity.svid.spiffe_id());
             KeyWithCsr::from_pkcs8(pkcs8.expose(), Some(id))
                 .map_err(|error| AttemptFailure::Retryable(error.to_string()))?
@@ -78,9 +82,18 @@ impl AgentSvidManager {
         if !attestor.can_reattest() && !is_binding_method(attestor.method()) {
             self.check_not_denied(&evidence)?;
         }
+        // Single-use evidence is bound to the first key that it is sent with, so that key must be one that the cluster
+        // certifies even if its setting changes before a retry.
+        let algorithm = match attestor.can_reattest() {
+            true => self.key_algorithm(),
+            false => KeyAlgorithm::EcP256,
+        };
         let (key, servers) = match renewal {
             Some(renewal) => renewal,
-            None => (self.store.next_key(None)?, self.servers.for_enrolment()),
+            None => (
+                self.store.next_key(algorithm, None)?,
+                self.servers.for_enrolment(),
+            ),
         };
         let attestor: &dyn NodeAttestor = attestor.as_ref();
         match attest_on_any_server(attestor, &servers, &key).await {

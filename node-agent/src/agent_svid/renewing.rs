@@ -34,10 +34,12 @@ impl AgentSvidManager {
     ) -> Result<KeyWithCsr, AttemptFailure> {
         let id = Some(identity.svid.spiffe_id());
         let serial = identity.svid.serial().to_string();
-        if self.recertified_serial.as_ref() != Some(&serial) {
-            let error = match self.store.next_key(id) {
-                Ok(key) => return Ok(key),
-                Err(error) => error,
+        let can_recertify = self.can_recertify(identity);
+        if self.recertified_serial.as_ref() != Some(&serial) || !can_recertify {
+            self.recertified_serial = None;
+            let error = match self.store.next_key(self.key_algorithm(), id) {
+                Err(error) if can_recertify => error,
+                key => return Ok(key?),
             };
             tracing::error!(
                 code = %code::DISK, error = error_text::describe_with_causes(&error),

@@ -6,10 +6,7 @@
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
-use mintmark_identity::{
-    key_manager::{KeyAlgorithm, SigningKey},
-    secret::SecretBytes,
-};
+use mintmark_identity::{key_manager::SigningKey, secret::SecretBytes};
 use mintmark_proto::mintmark::agent::v1::{
     GetResumeNonceRequest, IssuedX509, ResumeRequest, agent_client::AgentClient,
 };
@@ -172,7 +169,7 @@ fn prove(
     csr: &[u8],
 ) -> Result<(Vec<u8>, Vec<u8>), Status> {
     let broken = |_| Status::internal("failed to sign with the agent's key");
-    let key = SigningKey::from_pkcs8(KeyAlgorithm::EcP256, last.expose()).map_err(broken)?;
+    let key = SigningKey::from_any_pkcs8(last.expose()).map_err(broken)?;
     let csr_hash = digest::digest(&digest::SHA256, csr);
     let message = [SIGNATURE_CONTEXT, exporter, nonce, csr_hash.as_ref()].concat();
     Ok((key.sign(&message).map_err(broken)?, key.spki_der().to_vec()))

@@ -11,8 +11,8 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use mintmark_identity::{
-    clock::Timestamp, secret::SecretBytes, spiffe_id::SpiffeId, svid::x509::X509Svid,
-    trust_domain::TrustDomain,
+    clock::Timestamp, key_manager::KeyAlgorithm, secret::SecretBytes, spiffe_id::SpiffeId,
+    svid::x509::X509Svid, trust_domain::TrustDomain,
 };
 use mintmark_runtime::disk::{Disk, MODE_DIRECTORY, MODE_PUBLIC, MODE_SECRET};
 use rustls_pki_types::CertificateDer;
@@ -30,7 +30,9 @@ pub struct IdentityStore {
     record: PathBuf,
     denial_path: PathBuf,
     key: PathBuf,
-    next_key_path: PathBuf,
+    next_p256_key: PathBuf,
+    /// A separate file, because a server may know the agent by a next key of the algorithm that it used before.
+    next_ml_dsa_key: PathBuf,
 }
 
 /// The agent's SVID and when to renew it.
@@ -125,7 +127,8 @@ impl IdentityStore {
             record: data_dir.join("agent.json"),
             denial_path: data_dir.join("denied.json"),
             key: keys_dir.join("agent.key"),
-            next_key_path: keys_dir.join("agent.next.key"),
+            next_p256_key: keys_dir.join("agent.next.key"),
+            next_ml_dsa_key: keys_dir.join("agent.next-ml-dsa.key"),
         })
     }
 
@@ -195,17 +198,13 @@ impl IdentityStore {
             .map(|der| CertificateDer::from(der.clone()))
             .collect();
         let mut problem = "its key is missing".to_owned();
-        for path in [&self.key, &self.next_key_path] {
+        for path in [&self.key, &self.next_p256_key, &self.next_ml_dsa_key] {
             let Some(key) = self.read(path)? else {
                 continue;
             };
             match X509Svid::new(certificates.clone(), SecretBytes::new(key)) {
                 Ok(svid) => {
-                    if path == &self.next_key_path {
-                        self.promote()?;
-                    } else {
-                        self.drop_promoted()?;
-                    }
+                    self.promote(&svid)?;
                     let renew_at = Timestamp::from_unix_millis(record.renew_at_ms);
                     let svid = Arc::new(svid);
                     return Ok(Some(StoredIdentity {
@@ -227,12 +226,17 @@ impl IdentityStore {
     ///
     /// # Errors
     /// Fails if the key cannot be read or written.
-    pub fn next_key(&self, id: Option<&SpiffeId>) -> Result<KeyWithCsr, IdentityStoreError> {
+    pub fn next_key(
+        &self,
+        algorithm: KeyAlgorithm,
+        id: Option<&SpiffeId>,
+    ) -> Result<KeyWithCsr, IdentityStoreError> {
+        let path = self.next_key_path(algorithm == KeyAlgorithm::MlDsa65);
         let damaged = |reason: String| IdentityStoreError::Damaged {
-            path: self.next_key_path.clone(),
+            path: path.to_owned(),
             reason,
         };
-        if let Some(bytes) = self.read(&self.next_key_path)?.map(SecretBytes::new) {
+        if let Some(bytes) = self.read(path)?.map(SecretBytes::new) {
             match KeyWithCsr::from_pkcs8(bytes.expose(), id) {
                 Ok(key) => return Ok(key),
                 Err(error) => {
@@ -240,23 +244,20 @@ impl IdentityStore {
                 }
             }
         }
-        let fresh = match id {
-            Some(id) => KeyWithCsr::for_id(id),
-            None => KeyWithCsr::without_id(),
-        };
+        let fresh = KeyWithCsr::generate(algorithm, id);
         let fresh = fresh.map_err(|error| damaged(error.to_string()))?;
-        self.write(&self.next_key_path, &fresh.pkcs8, MODE_SECRET)?;
+        self.write(path, &fresh.pkcs8, MODE_SECRET)?;
         Ok(fresh)
     }
 
-    /// Returns the keys that a server may have on record for this agent: the current key, and the next key, whose
+    /// Returns the keys that a server may have on record for this agent: the current key, and the next keys, whose
     /// certificates may have been lost in transit.
     ///
     /// # Errors
     /// Fails if a key cannot be read.
     pub fn current_and_next_keys(&self) -> Result<Vec<SecretBytes>, IdentityStoreError> {
         let mut keys = Vec::new();
-        for path in [&self.key, &self.next_key_path] {
+        for path in [&self.key, &self.next_p256_key, &self.next_ml_dsa_key] {
             keys.extend(self.read(path)?.map(SecretBytes::new));
         }
         Ok(keys)
@@ -286,40 +287,34 @@ impl IdentityStore {
                 reason: error.to_string(),
             })?;
         self.write(&self.record, &bytes, MODE_PUBLIC)?;
-        self.drop_or_promote(identity)?;
+        self.promote(&identity.svid)?;
         self.remove(&self.denial_path)?;
         Ok(())
     }
 
-    /// Makes the SVID's key the current one, if it is not already.
-    fn drop_or_promote(&self, identity: &StoredIdentity) -> Result<(), IdentityStoreError> {
-        let present = self.read(&self.key)?.map(SecretBytes::new);
-        let is_own = |key: SecretBytes| key.expose() == identity.svid.private_key().expose();
-        if present.is_some_and(is_own) {
-            return self.drop_promoted();
+    /// Makes the SVID's key the current one, and removes it from the next keys so that it is not certified again. Also
+    /// completes a promotion that a crash interrupted.
+    fn promote(&self, svid: &X509Svid) -> Result<(), IdentityStoreError> {
+        let key = svid.private_key().expose();
+        let holds_key = |path: &Path| {
+            let stored = self.read(path)?.map(SecretBytes::new);
+            Ok::<_, IdentityStoreError>(stored.is_some_and(|stored| stored.expose() == key))
+        };
+        if !holds_key(&self.key)? {
+            self.write(&self.key, key, MODE_SECRET)?;
         }
-        self.promote()
-    }
-
-    /// Removes the next key if it equals the current key. This can happen after a crash during [`Self::promote`], and
-    /// would cause the same key to be certified again.
-    fn drop_promoted(&self) -> Result<(), IdentityStoreError> {
-        let [present, next] = [&self.key, &self.next_key_path].map(|path| self.read(path));
-        let (present, next) = (present?.map(SecretBytes::new), next?.map(SecretBytes::new));
-        if let (Some(present), Some(next)) = (present, next)
-            && present.expose() == next.expose()
-        {
-            self.remove(&self.next_key_path)?;
+        let next = self.next_key_path(svid.is_post_quantum());
+        if holds_key(next)? {
+            self.remove(next)?;
         }
         Ok(())
     }
 
-    fn promote(&self) -> Result<(), IdentityStoreError> {
-        if let Some(key) = self.read(&self.next_key_path)?.map(SecretBytes::new) {
-            self.write(&self.key, key.expose(), MODE_SECRET)?;
-            self.remove(&self.next_key_path)?;
+    fn next_key_path(&self, is_post_quantum: bool) -> &Path {
+        match is_post_quantum {
+            true => &self.next_ml_dsa_key,
+            false => &self.next_p256_key,
         }
-        Ok(())
     }
 
     /// Deletes the identity and records the denial, if any. The identity is deleted even if the record cannot be
@@ -329,7 +324,13 @@ impl IdentityStore {
     /// Fails if a file cannot be written or removed.
     pub fn delete(&self, denial: Option<&DenialRecord>) -> Result<(), IdentityStoreError> {
         let noted = denial.map_or(Ok(()), |denial| self.note(denial));
-        let removed = [&self.record, &self.next_key_path, &self.key].map(|path| self.remove(path));
+        let removed = [
+            &self.record,
+            &self.next_p256_key,
+            &self.next_ml_dsa_key,
+            &self.key,
+        ]
+        .map(|path| self.remove(path));
         noted?;
         removed.into_iter().collect::<Result<(), _>>()?;
         Ok(())

@@ -19,8 +19,8 @@ use super::{StartError, open::StartupResources};
 use crate::{
     agent_context::AgentContext,
     agent_svid::{
-        AgentSvidManager, FatalAgentError, refusal::CurrentServerRefusal, store::StoredIdentity,
-        superseded::SupersededSvidWatch,
+        AgentSvidManager, FatalAgentError, post_quantum::PostQuantumSwitch,
+        refusal::CurrentServerRefusal, store::StoredIdentity, superseded::SupersededSvidWatch,
     },
     cache::{AgentCache, jwt_svids::JwtSvidCache, state::AgentState},
     config::Config,
@@ -175,6 +175,7 @@ impl AgentContext {
             last_svid_version: shown,
             superseded_svid_watch: SupersededSvidWatch::new(heard_superseded),
             recertified_serial: None,
+            post_quantum: PostQuantumSwitch::new(config, &trust),
             audit_log_checks: self.audit_log_checks.clone(),
             metrics: Arc::clone(&self.metrics),
         };

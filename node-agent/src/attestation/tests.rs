@@ -80,7 +80,7 @@ async fn challenges_are_answered_until_there_is_an_svid() {
         });
         let target = DialTarget::Tcp { address, tls: None };
         let channel = create_channel(Arc::clone(&host.network), target, ChannelOptions::default());
-        let key = KeyWithCsr::without_id().unwrap();
+        let key = KeyWithCsr::generate(KeyAlgorithm::EcP256, None).unwrap();
         let chain = attest(&attestor, channel, &key).await.unwrap();
         assert_eq!(chain, [[rounds]]);
     }

@@ -163,6 +163,16 @@ impl CachedEntries {
             .collect()
     }
 
+    /// Returns true if any matching entry requires post-quantum, even one that is hidden by its hint.
+    #[must_use]
+    pub fn require_post_quantum(&self, caller_selectors: &Selectors, now: Timestamp) -> bool {
+        self.candidates(caller_selectors).iter().any(|held| {
+            held.entry.require_post_quantum
+                && held.is_served(now)
+                && held.entry.matches(caller_selectors)
+        })
+    }
+
     /// Returns the entries that a caller could match if it had selectors that start with `prefix`, in addition to its
     /// own. The prefix is a kind, optionally followed by a colon and the start of a value.
     pub fn candidates_with_prefix<'a>(

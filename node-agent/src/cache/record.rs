@@ -9,7 +9,7 @@ use mintmark_identity::{
     bundle::{Bundle, BundleSet},
     clock::Timestamp,
     cluster_trust::ClusterAuthorities,
-    entry::{EntryId, RegistrationEntry},
+    entry::{EntryId, KeyType, RegistrationEntry},
     secret::SecretBytes,
     spiffe_id::SpiffeId,
     trust_domain::TrustDomain,
@@ -45,6 +45,9 @@ pub struct CacheFrame {
     general: Option<StateMetadataRecord>,
     #[prost(message, optional, tag = "8")]
     privileged_ids: Option<PrivilegedIds>,
+    /// Hidden from release 0.4, which would serve them with classical roots after a rollback.
+    #[prost(message, repeated, tag = "9")]
+    post_quantum_svids: Vec<SvidRecord>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -110,6 +113,8 @@ struct SvidRecord {
     /// Empty when it is the same as `authority_id`.
     #[prost(string, tag = "14")]
     anchor_id: String,
+    #[prost(string, tag = "15")]
+    key_type: String,
 }
 
 impl std::fmt::Debug for SvidRecord {
@@ -150,6 +155,9 @@ struct StateMetadataRecord {
     are_entries_classified: bool,
     #[prost(fixed64, tag = "13")]
     history_fingerprint: u64,
+    /// False in files written by release 0.4, which discards the entries' key types and the ML-DSA roots.
+    #[prost(bool, tag = "20")]
+    has_key_types: bool,
     #[prost(string, optional, tag = "130")]
     jwt_issuer: Option<String>,
 }
@@ -216,7 +224,13 @@ impl CacheFrame {
             |a: &CachedSvid, b: &CachedSvid| a.serial == b.serial && a.renew_at == b.renew_at;
         match (before.svids.get(id), after.svids.get(id)) {
             (old, Some(new)) if !old.is_some_and(|old| same(old, new)) => {
-                self.svids.push(SvidRecord::of(new));
+                if new.issued_for.key_type.is_post_quantum() {
+                    // Release 0.4 must not fall back to the SVID that this one replaces.
+                    self.removed_svids.extend(old.map(|_| id.to_string()));
+                    self.post_quantum_svids.push(SvidRecord::of(new));
+                } else {
+                    self.svids.push(SvidRecord::of(new));
+                }
             }
             (Some(_), None) => self.removed_svids.push(id.to_string()),
             _ => {}
@@ -293,7 +307,7 @@ impl CacheFrame {
             state.privileged_ids = Arc::new(ids.map_err(|_| RecordError("spiffe id"))?);
         }
         replay_bundles(&frame, state)?;
-        for record in frame.svids {
+        for record in frame.svids.into_iter().chain(frame.post_quantum_svids) {
             let svid = record.read()?;
             state.drop_svid(&svid.entry_id.clone());
             // Skip the SVID if it has expired or its entry now has a different identity.
@@ -331,6 +345,7 @@ impl SvidRecord {
             spiffe_id: svid.issued_for.spiffe_id.to_string(),
             dns_names: svid.issued_for.dns_names.clone(),
             x509_svid_ttl_seconds: seconds(svid.issued_for.x509_svid_ttl),
+            key_type: svid.issued_for.key_type.as_field().to_owned(),
             chain: svid.chain.clone(),
             key: svid.key.expose().to_vec(),
             serial: svid.serial.clone(),
@@ -362,6 +377,8 @@ impl SvidRecord {
             issued_for: CertificateInputs {
                 spiffe_id,
                 dns_names: self.dns_names,
+                key_type: KeyType::from_field(&self.key_type)
+                    .map_err(|_| RecordError("key type"))?,
                 x509_svid_ttl: duration(self.x509_svid_ttl_seconds),
             },
             chain: self.chain,
@@ -400,6 +417,7 @@ impl StateMetadataRecord {
             servers: state.defaults.servers.clone(),
             trust_domain_key_pin: state.defaults.trust_domain_key_pin.clone(),
             are_entries_classified: !state.has_unclassified_entries,
+            has_key_types: true,
             jwt_issuer: state.defaults.jwt_issuer.clone(),
             taint_spreads: state
                 .taint_spreads
@@ -418,7 +436,7 @@ impl StateMetadataRecord {
         state.last_update_at = known.then(|| Timestamp::from_unix_millis(self.last_update_ms));
         state.history_fingerprint = self.history_fingerprint;
         state.bundle_sequence = self.bundle_sequence;
-        state.has_unclassified_entries = !self.are_entries_classified;
+        state.has_unclassified_entries = !self.are_entries_classified || !self.has_key_types;
         let tainted_authorities = self.tainted_authorities.into_iter();
         state.tainted_authorities = Arc::new(
             tainted_authorities
@@ -439,5 +457,46 @@ impl StateMetadataRecord {
             trust_domain_key_pin: self.trust_domain_key_pin,
             jwt_issuer: self.jwt_issuer,
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{at_second, cached_svid, entry, put_svid, state, test_trust_domain};
+
+    fn replay(frames: &[CacheFrame]) -> AgentState {
+        let mut state = AgentState::new(test_trust_domain());
+        for frame in frames {
+            CacheFrame::replay(&frame.encode_to_vec(), &mut state, at_second(300)).unwrap();
+        }
+        state
+    }
+
+    #[test]
+    fn release_0_4_finds_no_svid_for_an_ml_dsa_entry() {
+        let mut app = entry("app", "/app", &["unix:uid:1"]);
+        let mut before = state(vec![app.clone()]);
+        put_svid(&mut before, cached_svid(&app, 100, 500, 900));
+        let mut after = before.clone();
+        app.key_type = KeyType::MlDsa65;
+        after.put_entry(app.clone(), None, at_second(200));
+        put_svid(&mut after, cached_svid(&app, 200, 500, 900));
+        let mut frames = Vec::from_iter(CacheFrame::snapshot(&replay(&[]), &before));
+        frames.extend(CacheFrame::diff(&before, &after));
+        assert_eq!(
+            replay(&frames).svids.get(&app.id).unwrap().serial,
+            "app-200"
+        );
+        frames[1].post_quantum_svids.clear();
+        assert!(replay(&frames).svids.is_empty());
+    }
+
+    #[test]
+    fn a_file_from_release_0_4_requires_a_full_update() {
+        let mut frames = Vec::from_iter(CacheFrame::snapshot(&replay(&[]), &state(Vec::new())));
+        assert!(!replay(&frames).has_unclassified_entries);
+        frames[0].general.as_mut().unwrap().has_key_types = false;
+        assert!(replay(&frames).has_unclassified_entries);
     }
 }

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use mintmark_identity::{clock::Timestamp, entry::EntryId};
+use mintmark_identity::{
+    clock::Timestamp,
+    entry::{EntryId, KeyType},
+};
 
 use mintmark_runtime::backoff::random_fraction;
 
@@ -38,6 +41,9 @@ pub const RETRY_WAIT_FIRST: Duration = Duration::from_millis(500);
 pub const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Minimum number of further attempts that must fit into an SVID's remaining validity.
 const RETRIES_BEFORE_EXPIRY_MIN: u32 = 4;
+
+/// Maximum number of RSA SVIDs in one plan. Generating an RSA key takes about a tenth of a second.
+const RSA_REQUESTS_MAX: usize = 4;
 
 /// The last failed issuance for an entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -114,7 +120,7 @@ pub enum RotationAction {
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct RotationPlan {
     /// The actions in priority order: drops, SVIDs that a workload is waiting for, renewals sorted by expiry, and
-    /// prefetches.
+    /// prefetches. Requests for RSA SVIDs follow all others, in the same order.
     pub actions: Vec<RotationAction>,
     /// New values for [`CachedEntry::in_use_until`], to be stored before the next plan.
     pub uses: Vec<(EntryId, Timestamp)>,
@@ -148,6 +154,8 @@ pub struct RotationPlanner {
     /// The time at which each entry must be re-evaluated even if nothing else changes.
     timers: EntryQueue<Timestamp>,
     due: EntryQueue<Urgency>,
+    /// A separate queue, so that a backlog of RSA keys delays no other entry.
+    due_rsa: EntryQueue<Urgency>,
 }
 
 impl RotationPlanner {
@@ -162,6 +170,7 @@ impl RotationPlanner {
             selection: Selection::new(cache_limit),
             timers: EntryQueue::default(),
             due: EntryQueue::default(),
+            due_rsa: EntryQueue::default(),
         }
     }
 
@@ -213,7 +222,11 @@ impl RotationPlanner {
         if notified > now || entries.expired_between(notified, now).next().is_some() {
             plan.actions.push(RotationAction::NotifyStreams);
         }
-        for (urgency, entry) in self.due.iter().take(inputs.requests_max).cloned() {
+        let due = self
+            .due
+            .iter()
+            .chain(self.due_rsa.iter().take(RSA_REQUESTS_MAX));
+        for (urgency, entry) in due.take(inputs.requests_max).cloned() {
             self.dirty.insert(entry.clone());
             plan.actions.push(match urgency {
                 Urgency::Renewal(_, why) => RotationAction::Renew { entry, why },
@@ -319,7 +332,9 @@ impl RotationPlanner {
         }
         let timer = timers.into_iter().flatten().filter(|at| *at > inputs.now);
         self.timers.set(id, timer.min());
-        self.due.set(id, urgency);
+        let is_rsa = held.is_some_and(|held| held.entry.key_type == KeyType::Rsa2048);
+        self.due.set(id, urgency.filter(|_| !is_rsa));
+        self.due_rsa.set(id, urgency.filter(|_| is_rsa));
         let not_after = inputs.state.svids.get(id)?.validity.not_after;
         let why = match (svid, held) {
             (None, _) => DropReason::Expired,

@@ -4,6 +4,7 @@
 //! - Every SVID belongs to a cached entry and has that entry's SPIFFE ID.
 //! - An SVID is dropped when its trust anchor is removed from the bundle.
 //! - A denied agent holds no SVIDs.
+//! - A caller that requires post-quantum receives neither a classical root nor a classical X.509-SVID.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use mintmark_identity::{
     bundle::{Bundle, BundleCertificate, BundleSet, JwtAuthority},
     clock::Timestamp,
     cluster_trust::ClusterAuthorities,
-    entry::{EntryId, RegistrationEntry},
+    entry::{EntryId, KeyType, RegistrationEntry},
     secret::SecretBytes,
     selector::Selectors,
     spiffe_id::SpiffeId,
@@ -55,6 +56,7 @@ pub struct CertificateInputs {
     pub dns_names: Vec<String>,
     /// The TTL that the entry requests.
     pub x509_svid_ttl: Option<Duration>,
+    pub key_type: KeyType,
 }
 
 impl CertificateInputs {
@@ -64,6 +66,7 @@ impl CertificateInputs {
             spiffe_id: entry.spiffe_id.clone(),
             dns_names: entry.dns_names.clone(),
             x509_svid_ttl: entry.x509_svid_ttl,
+            key_type: entry.key_type,
         }
     }
 }
@@ -202,7 +205,8 @@ pub struct AgentState {
     pub is_confirmed: bool,
     /// The entries that the agent is authorized to serve.
     pub entries: CachedEntries,
-    /// Whether some entries came from a server that does not report which ones are shared.
+    /// Whether some entries came from a server that does not report which ones are shared, or from a cache file
+    /// without key types. Either requires a full update.
     pub has_unclassified_entries: bool,
     /// Our own bundle and the federated ones.
     pub bundles: Arc<BundleSet>,
@@ -242,9 +246,40 @@ pub struct WorkloadIdentity {
     pub entry: CachedEntry,
     /// Its SVID, unless it is still being issued.
     pub svid: Option<Arc<CachedSvid>>,
+    /// Whether this or any other entry of the caller requires post-quantum.
+    pub is_post_quantum_only: bool,
+}
+
+/// The X.509 roots that one caller trusts.
+#[derive(Debug)]
+pub struct CallerRoots {
+    pub own: Arc<Bundle>,
+    pub federated: BTreeMap<TrustDomain, Arc<Bundle>>,
 }
 
 impl WorkloadIdentity {
+    /// Returns false if the caller's roots could not verify this entry's X.509-SVIDs.
+    #[must_use]
+    pub fn serves_x509(&self) -> bool {
+        !self.is_post_quantum_only || self.entry.entry.key_type.is_post_quantum()
+    }
+
+    /// Describes the problem if this entry is classical and the caller, which has `all` identities, also uses ML-DSA.
+    #[must_use]
+    pub fn key_type_conflict(&self, all: &[Self]) -> Option<String> {
+        let is_ml_dsa = |one: &Self| one.entry.entry.key_type.is_post_quantum();
+        let effect = match self.serves_x509() {
+            false => "requires post-quantum, so this X.509-SVID is withheld",
+            true if is_ml_dsa(self) || !all.iter().any(is_ml_dsa) => return None,
+            true => "has ml-dsa-65, so a client without ML-DSA support rejects both X.509-SVIDs",
+        };
+        let RegistrationEntry { id, key_type, .. } = self.entry.entry.as_ref();
+        Some(format!(
+            "entry {id} has the key type {key_type}, but another entry of the workload {effect}; give the entries \
+             the same key type, or narrow their selectors"
+        ))
+    }
+
     #[must_use]
     pub fn has_id(&self, id: &SpiffeId) -> bool {
         self.entry.entry.spiffe_id == *id
@@ -291,8 +326,11 @@ impl AgentState {
     /// Returns true if the agent's own bundle contains this X.509 authority.
     #[must_use]
     pub fn has_anchor(&self, id: &str) -> bool {
-        let anchors = self.trust_bundle().map_or(&[][..], |bundle| &bundle.x509);
-        anchors.iter().any(|anchor| anchor.id() == id)
+        self.trust_bundle().is_some_and(|bundle| {
+            bundle
+                .all_x509_authorities()
+                .any(|anchor| anchor.id() == id)
+        })
     }
 
     /// Whether tokens signed by this authority must no longer be served, either because it is tainted or because its
@@ -366,14 +404,22 @@ impl AgentState {
         if self.denial.is_some() {
             return Vec::new();
         }
+        let is_post_quantum_only = self.entries.require_post_quantum(caller_selectors, now);
         let found = self.entries.matching(caller_selectors, now);
         found
             .into_iter()
             .map(|held| {
                 let svid = self.svids.get(&held.entry.id);
                 let svid = svid.filter(|svid| now <= svid.validity.not_after);
-                let svid = svid.cloned();
-                WorkloadIdentity { entry: held, svid }
+                // The SVID may date from before the entry's key type changed.
+                let svid = svid.filter(|svid| {
+                    !is_post_quantum_only || svid.issued_for.key_type.is_post_quantum()
+                });
+                WorkloadIdentity {
+                    entry: held,
+                    svid: svid.cloned(),
+                    is_post_quantum_only,
+                }
             })
             .collect()
     }
@@ -390,6 +436,24 @@ impl AgentState {
             .filter(|domain| **domain != self.trust_domain)
             .filter_map(|domain| Some((domain.clone(), Arc::clone(self.bundles.get(domain)?))))
             .collect()
+    }
+
+    /// Returns the roots that every local API delivers with these identities, or `None` before the first update.
+    #[must_use]
+    pub fn roots_for(&self, identities: &[WorkloadIdentity]) -> Option<CallerRoots> {
+        let mut own = Arc::clone(self.trust_bundle()?);
+        if !identities.iter().any(|one| one.is_post_quantum_only) {
+            let federated = self.federated_bundles(identities);
+            return Some(CallerRoots { own, federated });
+        }
+        let served = identities.iter().filter(|one| one.serves_x509());
+        let mut federated = self.federated_bundles(&Vec::from_iter(served.cloned()));
+        for bundle in federated.values_mut().chain([&mut own]) {
+            *bundle = Arc::new(bundle.post_quantum_only());
+        }
+        // Some clients reject a response that contains an empty bundle.
+        federated.retain(|_, bundle| bundle.all_x509_authorities().next().is_some());
+        Some(CallerRoots { own, federated })
     }
 
     /// Applies a server's update.
@@ -554,7 +618,7 @@ impl AgentState {
         let Some(before) = before.get(&self.trust_domain) else {
             return;
         };
-        let ids = before.x509.iter().map(BundleCertificate::id);
+        let ids = before.all_x509_authorities().map(BundleCertificate::id);
         let left: BTreeSet<&str> = ids.filter(|id| !self.has_anchor(id)).collect();
         if left.is_empty() {
             return;

@@ -23,6 +23,7 @@ pub(super) struct MessageContents {
     /// SPIFFE IDs and serial numbers.
     pub(super) svids: Vec<(SpiffeId, String)>,
     bundles: Vec<Arc<Bundle>>,
+    is_post_quantum_only: bool,
 }
 
 impl MessageContents {
@@ -33,6 +34,7 @@ impl MessageContents {
         Self {
             svids: svids.collect(),
             bundles: federated.chain(state.trust_bundle().cloned()).collect(),
+            is_post_quantum_only: identities.iter().any(|one| one.is_post_quantum_only),
         }
     }
 
@@ -43,10 +45,15 @@ impl MessageContents {
     }
 
     fn has_authority_missing_from(&self, next: &Self) -> bool {
+        if next.is_post_quantum_only && !self.is_post_quantum_only {
+            return true;
+        }
         !self.bundles.iter().all(|before| {
             next.bundles.iter().any(|after| {
                 after.trust_domain == before.trust_domain
-                    && before.x509.iter().all(|one| after.x509.contains(one))
+                    && before
+                        .all_x509_authorities()
+                        .all(|one| after.all_x509_authorities().any(|kept| kept == one))
                     && before.jwt.iter().all(|one| after.jwt.contains(one))
             })
         })

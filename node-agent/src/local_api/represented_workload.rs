@@ -175,10 +175,10 @@ impl RepresentedWorkload {
             });
         }
         find_undecided(state, &self.process, now, |held| {
+            let (entry, privileged) = (&held.entry, &state.privileged_ids);
+            // The requirement restricts the roots even if the broker may not fetch its entry.
             broker.served.depends_on(held)
-                && self
-                    .permission
-                    .allows_entry(&held.entry, &state.privileged_ids)
+                && (entry.require_post_quantum || self.permission.allows_entry(entry, privileged))
         })
     }
 

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use tonic::{Code, Status};
 
 use crate::{
-    cache::state::{AgentState, CachedSvid, WorkloadIdentity},
+    cache::state::{AgentState, CachedSvid, CallerRoots, WorkloadIdentity},
     code, grpc_status,
 };
 
@@ -182,10 +182,9 @@ pub(super) fn build_secrets(
     names: &SdsResourceNames,
     envoy: EnvoyFeatures,
 ) -> Option<EntitledSecrets> {
-    let own = state.trust_bundle();
-    let own = own.filter(|bundle| has_certificates(bundle))?;
+    let CallerRoots { own, mut federated } = state.roots_for(identities)?;
+    let own = Some(&own).filter(|bundle| has_certificates(bundle))?;
     let spiffe = names.uses_spiffe_validator(envoy);
-    let mut federated = state.federated_bundles(identities);
     federated.retain(|_, bundle| has_certificates(bundle));
     let mut secrets = EntitledSecrets::new();
     let all = requested_secrets.everything();
@@ -217,7 +216,7 @@ pub(super) fn build_secrets(
 /// A federated bundle may contain only JWT keys. Envoy would either reject the entire secret that contains it, or
 /// interpret the empty bundle as disabling verification.
 fn has_certificates(bundle: &Bundle) -> bool {
-    !bundle.x509.is_empty()
+    bundle.all_x509_authorities().next().is_some()
 }
 
 /// Lists the bundles under each of their names, starting with the local trust domain.
@@ -251,7 +250,8 @@ pub(super) fn unknown_name(name: &str, names: &SdsResourceNames, spiffe: bool) -
         )
     } else {
         format!(
-            "no secret {name:?} for this workload; a trust domain without X.509 authorities has none"
+            "no secret {name:?} for this workload; a trust domain without X.509 authorities has none, and only \
+             ML-DSA authorities count if an entry requires post-quantum"
         )
     };
     grpc_status::status_with_code(Code::InvalidArgument, code::SECRET_UNKNOWN, &text)
@@ -290,7 +290,9 @@ pub(super) fn tls_certificate(name: &str, chain: String, key: String) -> Secret 
 
 fn validation(name: &str, bundles: &[&Arc<Bundle>], spiffe: bool) -> Secret {
     let anchors = bundles.iter().map(|bundle| {
-        let anchors = bundle.x509.iter().map(|anchor| &anchor.certificate);
+        let anchors = bundle
+            .all_x509_authorities()
+            .map(|anchor| &anchor.certificate);
         (
             bundle.trust_domain.to_string(),
             pem::encode_certificates(anchors),

@@ -315,7 +315,9 @@ impl SdsStream {
     ) -> Result<Option<Vec<Secret>>, Status> {
         let state = self.changes.read(self.caller.watched_selectors());
         let identities = match self.local_api.identities_for(&state, &self.caller) {
-            Ok(identities) => identities,
+            Ok(identities) => self
+                .local_api
+                .select_x509_identities(&self.caller, identities),
             Err(status) if status.code() == Code::PermissionDenied => Vec::new(),
             Err(status) if status.code() == Code::Unavailable => return Ok(None),
             Err(status) => return Err(status),

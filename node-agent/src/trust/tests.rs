@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use mintmark_identity::bundle::BundleCertificate;
 use std::time::Duration;
 
 use mintmark_identity::{
@@ -91,6 +92,29 @@ async fn a_kept_bundle_outlives_the_configured_one_until_an_operator_gives_anoth
     disk.write_atomic(Path::new(GIVEN), &another.to_document(), MODE_PUBLIC)
         .unwrap();
     assert_eq!(own(&open(&disk, true, false, 100).unwrap()), another);
+}
+
+#[tokio::test]
+async fn a_republished_bundle_does_not_lift_the_post_quantum_requirement() {
+    let [first, second, third, unknown] = [(); 4].map(|()| bundle(50, 9_000));
+    let strict = |roots: &Bundle| Arc::new((*in_bundle(roots)).clone().with_post_quantum(true));
+    let disk = disk(&first.to_document());
+    let restart_with = |roots: &Bundle| {
+        disk.write_atomic(Path::new(GIVEN), &roots.to_document(), MODE_PUBLIC)
+            .unwrap();
+        open(&disk, true, false, 100).unwrap()
+    };
+    let mut trust = restart_with(&first);
+    // The file follows the first rotation, and misses the second.
+    for roots in [&second, &third] {
+        trust.update(strict(roots));
+        assert!(trust.save().await);
+        trust = restart_with(&second);
+        assert_eq!(trust.current_authorities(), strict(roots));
+    }
+    // A stranded agent can still be given other roots.
+    let stranded = restart_with(&unknown);
+    assert_eq!(stranded.current_authorities(), in_bundle(&unknown));
 }
 
 #[tokio::test]

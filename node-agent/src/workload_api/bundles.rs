@@ -23,18 +23,14 @@ pub struct X509BundlesRenderer;
 pub struct JwtBundlesRenderer;
 
 /// Returns the caller's bundles keyed by their trust domain's SPIFFE ID, as the Workload API requires.
-fn visible<T>(
-    state: &AgentState,
-    identities: &[WorkloadIdentity],
-    show: impl Fn(&Bundle) -> T,
-) -> Option<BTreeMap<String, T>> {
-    let own = state.trust_bundle()?;
-    let mut bundles: BTreeMap<TrustDomain, Arc<Bundle>> = state.federated_bundles(identities);
-    bundles.insert(own.trust_domain.clone(), Arc::clone(own));
-    let shown = bundles
-        .iter()
-        .map(|(domain, bundle)| (domain.id().to_string(), show(bundle)));
-    Some(shown.collect())
+fn encode_bundles(
+    own: &Arc<Bundle>,
+    federated: &BTreeMap<TrustDomain, Arc<Bundle>>,
+    encode: fn(&Bundle) -> Vec<u8>,
+) -> BTreeMap<String, Vec<u8>> {
+    let all = federated.values().chain([own]);
+    all.map(|bundle| (bundle.trust_domain.id().to_string(), encode(bundle)))
+        .collect()
 }
 
 impl MessageRenderer for X509BundlesRenderer {
@@ -45,11 +41,12 @@ impl MessageRenderer for X509BundlesRenderer {
         state: &AgentState,
         identities: &[WorkloadIdentity],
     ) -> Result<Option<Self::Message>, Status> {
-        let bundles = visible(state, identities, Bundle::x509_der_concat);
-        Ok(bundles.map(|bundles| X509BundlesResponse {
-            crl: Vec::new(),
-            bundles,
-        }))
+        Ok(state
+            .roots_for(identities)
+            .map(|roots| X509BundlesResponse {
+                crl: Vec::new(),
+                bundles: encode_bundles(&roots.own, &roots.federated, Bundle::x509_der_concat),
+            }))
     }
 
     fn needs_svids(&self) -> bool {
@@ -65,8 +62,10 @@ impl MessageRenderer for JwtBundlesRenderer {
         state: &AgentState,
         identities: &[WorkloadIdentity],
     ) -> Result<Option<Self::Message>, Status> {
-        let bundles = visible(state, identities, Bundle::jwks_for_workload_api);
-        Ok(bundles.map(|bundles| JwtBundlesResponse { bundles }))
+        let federated = state.federated_bundles(identities);
+        Ok(state.trust_bundle().map(|own| JwtBundlesResponse {
+            bundles: encode_bundles(own, &federated, Bundle::jwks_for_workload_api),
+        }))
     }
 
     fn needs_svids(&self) -> bool {

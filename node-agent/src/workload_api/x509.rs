@@ -23,10 +23,10 @@ impl MessageRenderer for X509SvidsRenderer {
         state: &AgentState,
         identities: &[WorkloadIdentity],
     ) -> Result<Option<Self::Message>, Status> {
-        let Some(own) = state.trust_bundle() else {
+        let Some(roots) = state.roots_for(identities) else {
             return Ok(None);
         };
-        let bundle = own.x509_der_concat();
+        let bundle = roots.own.x509_der_concat();
         let svids: Vec<X509svid> = identities
             .iter()
             .filter_map(|identity| {
@@ -37,11 +37,11 @@ impl MessageRenderer for X509SvidsRenderer {
         if svids.is_empty() {
             return Ok(None);
         }
-        let federated = state.federated_bundles(identities);
         Ok(Some(X509svidResponse {
             svids,
             crl: Vec::new(),
-            federated_bundles: federated
+            federated_bundles: roots
+                .federated
                 .iter()
                 .map(|(domain, bundle)| (domain.id().to_string(), bundle.x509_der_concat()))
                 .collect(),

@@ -27,8 +27,8 @@ use mintmark_identity::{
         jwt::{Audience, JwtClaims, jwt_signing_input, svid_hash_of_token},
         x509::{
             CaCertificate, CaSubject, LeafRequest, LeafSubject, Serial, Usage, VerificationPolicy,
-            VerifiedCsr, X509Svid, prepare_leaf, self_signed_authority, svid_hash_of_certificate,
-            verify_x509_svid,
+            VerifiedCsr, X509Svid, authority::post_quantum_authority, prepare_leaf,
+            self_signed_authority, svid_hash_of_certificate, verify_x509_svid,
         },
     },
     tls::{Authorizer, BundleSource, BundleTrustPolicy, ClientAuth, server_config},
@@ -99,6 +99,8 @@ pub struct Inner {
     pub outdated: Option<Bundle>,
     pub outdated_statements: usize,
     pub authority: Arc<Authority>,
+    /// The last one signs for ML-DSA entries.
+    pub post_quantum_roots: Vec<Arc<Authority>>,
     pub old_anchors: Vec<Vec<u8>>,
     /// An authority that the servers lost. It is back in the bundle once an agent shows a statement.
     pub lost_anchor: Option<Vec<u8>>,
@@ -257,6 +259,7 @@ impl World {
             outdated: None,
             outdated_statements: 0,
             authority: Arc::new(Authority::new(now, hybrid)),
+            post_quantum_roots: Vec::new(),
             old_anchors: Vec::new(),
             lost_anchor: None,
             bundle_sequence: 1,
@@ -370,6 +373,11 @@ impl World {
                 .iter()
                 .map(|der| BundleCertificate::parse(der).unwrap());
             bundle.x509.extend(old);
+            for root in &inner.post_quantum_roots {
+                bundle.add_x509_authority(
+                    BundleCertificate::parse(root.x509.certificate_der()).unwrap(),
+                );
+            }
             bundle
         })
     }
@@ -455,6 +463,20 @@ impl World {
             let old = std::mem::replace(&mut inner.authority, fresh);
             inner.old_anchors.push(old.x509.certificate_der().to_vec());
         });
+    }
+
+    /// Publishes and activates an ML-DSA root, and returns its ID.
+    pub fn add_post_quantum_root(&self) -> String {
+        let mut root = Authority::new(self.clock.now(), true);
+        root.key = root.key.with_post_quantum_key().unwrap();
+        let validity = Validity::issued_at(self.clock.now(), Duration::from_secs(86_400));
+        let (serial, subject) = (Serial::draw(&SystemEntropy), CaSubject::default());
+        let der = post_quantum_authority(&domain(), &root.key, serial, validity, &subject);
+        root.x509 = CaCertificate::parse(&der.unwrap()).unwrap();
+        let id = root.x509.id().to_owned();
+        self.with(|inner| inner.post_quantum_roots.push(Arc::new(root)));
+        self.republish_bundle();
+        id
     }
 
     /// The same authorities in a bundle of a higher sequence.
@@ -696,7 +718,12 @@ impl Service {
         let csr = VerifiedCsr::verify(&item.csr)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (ttl, now) = (entry.x509_svid_ttl.unwrap_or(ttl), self.world.clock.now());
-        let authority = self.world.authority();
+        let authority = match entry.key_type.is_post_quantum() {
+            true => self
+                .world
+                .with(|inner| inner.post_quantum_roots.last().cloned().unwrap()),
+            false => self.world.authority(),
+        };
         let leaf = authority.leaf_with_dns(
             &entry.spiffe_id,
             csr.public_key_spki(),

@@ -11,7 +11,7 @@ use std::{
 
 use mintmark_identity::{
     clock::{Clock, SystemClock, Timestamp},
-    entry::{EntryId, RegistrationEntry},
+    entry::{EntryId, KeyType, RegistrationEntry},
     selector::Selector,
     spiffe_id::SpiffeId,
 };
@@ -286,6 +286,8 @@ pub fn entry_for(id: &str, path: &str, selectors: &[&str]) -> RegistrationEntry 
         created_at: Timestamp::from_unix_secs(1_000),
         disable_x509_svid_prefetch: false,
         jwt_svid_include_jti: false,
+        key_type: KeyType::default(),
+        require_post_quantum: false,
     }
 }
 

@@ -30,6 +30,7 @@ mod fake_server;
 mod fuzz_seeds;
 mod harness;
 mod health;
+mod key_types;
 mod lifecycle;
 mod namespaces;
 mod network;

@@ -117,7 +117,7 @@ impl Envoy {
     }
 }
 
-fn secrets(answer: &DiscoveryResponse) -> Vec<Secret> {
+pub fn secrets(answer: &DiscoveryResponse) -> Vec<Secret> {
     assert_eq!(answer.type_url, Secret::type_url());
     let decode = |any: &prost_types::Any| {
         assert_eq!(any.type_url, Secret::type_url());
@@ -151,7 +151,7 @@ pub fn generic(answer: &DiscoveryResponse) -> Vec<(String, String)> {
 }
 
 /// Certificate chain and key of a TLS certificate secret.
-fn certificate(secret: &Secret) -> (String, String) {
+pub fn certificate(secret: &Secret) -> (String, String) {
     match secret.r#type.as_ref().unwrap() {
         Type::TlsCertificate(certificate) => (
             text(certificate.certificate_chain.as_ref()),
@@ -168,7 +168,7 @@ pub fn is_placeholder(response: &DiscoveryResponse) -> bool {
 }
 
 /// Trust domains of a SPIFFE validator, with the number of their authorities.
-fn validator(secret: &Secret) -> Vec<(String, usize)> {
+pub fn validator(secret: &Secret) -> Vec<(String, usize)> {
     let Type::ValidationContext(context) = secret.r#type.as_ref().unwrap() else {
         panic!()
     };

@@ -113,6 +113,14 @@ impl TryFrom<&state::Authority> for BundleCertificate {
     }
 }
 
+/// Returns an authority's ML-DSA root, if it has a valid one.
+#[must_use]
+pub fn post_quantum_root(authority: &state::Authority) -> Option<BundleCertificate> {
+    let mut root = BundleCertificate::parse(&authority.post_quantum_certificate).ok()?;
+    root.tainted = authority.tainted;
+    root.is_post_quantum().then_some(root)
+}
+
 impl TryFrom<&state::Authority> for JwtAuthority {
     type Error = ConvertError;
 
@@ -135,6 +143,7 @@ pub fn bundle_to_spire(bundle: &Bundle, mask: Option<&types::BundleMask>) -> typ
     let mut wire = types::Bundle {
         trust_domain: bundle.trust_domain.as_str().to_owned(),
         x509_authorities: bundle.x509.iter().map(Into::into).collect(),
+        post_quantum_authorities: bundle.post_quantum.iter().map(Into::into).collect(),
         jwt_authorities: bundle.jwt.iter().map(Into::into).collect(),
         refresh_hint: bundle
             .refresh_hint
@@ -152,6 +161,7 @@ pub fn bundle_to_spire(bundle: &Bundle, mask: Option<&types::BundleMask>) -> typ
 pub fn mask_spire_bundle(wire: &mut types::Bundle, mask: &types::BundleMask) {
     if !mask.x509_authorities {
         wire.x509_authorities.clear();
+        wire.post_quantum_authorities.clear();
     }
     if !mask.jwt_authorities {
         wire.jwt_authorities.clear();
@@ -176,6 +186,13 @@ impl TryFrom<&types::Bundle> for Bundle {
             &wire.x509_authorities,
             anchors_from_spire,
         )?;
+        let roots: Vec<Vec<BundleCertificate>> = each(
+            "post_quantum_authorities",
+            &wire.post_quantum_authorities,
+            anchors_from_spire,
+        )?;
+        let anchors = anchors.into_iter().chain(roots).flatten();
+        let (post_quantum, x509) = anchors.partition(BundleCertificate::is_post_quantum);
         let jwt: Vec<JwtAuthority> = each(
             "jwt_authorities",
             &wire.jwt_authorities,
@@ -191,7 +208,8 @@ impl TryFrom<&types::Bundle> for Bundle {
             .map_err(|_| ConvertError::new("refresh_hint", FieldProblem::Negative))?;
         Ok(Self {
             trust_domain: parse_trust_domain("trust_domain", &wire.trust_domain)?,
-            x509: anchors.into_iter().flatten().collect(),
+            x509,
+            post_quantum,
             jwt,
             wit,
             sequence: (wire.sequence_number != 0).then_some(wire.sequence_number),

@@ -7,7 +7,15 @@
 mod spire;
 mod state;
 
+use mintmark_identity::entry::KeyType;
+
+use crate::convert::ConvertError;
+
 pub use spire::{
-    FULL_ENTRY_MASK, apply_entry_update, entry_from_create_request, entry_from_spire,
-    entry_to_spire, parse_requested_id,
+    FULL_ENTRY_MASK, apply_entry_update, default_update_mask, entry_from_create_request,
+    entry_from_spire, entry_to_spire, parse_requested_id,
 };
+
+fn parse_key_type(field: &str) -> Result<KeyType, ConvertError> {
+    KeyType::from_field(field).map_err(|error| ConvertError::new("key_type", error))
+}

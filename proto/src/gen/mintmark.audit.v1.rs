@@ -105,6 +105,7 @@ pub struct ApprovalChange {
     pub request: ::prost::alloc::string::String,
     #[prost(bytes = "vec", tag = "2")]
     pub action_sha256: ::prost::alloc::vec::Vec<u8>,
+    /// An ML-DSA key and its signature do not fit into an event, so each is replaced by its SHA-256.
     #[prost(bytes = "vec", tag = "3")]
     pub public_key: ::prost::alloc::vec::Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]

@@ -258,6 +258,9 @@ pub struct Status {
     /// the last backup of the cluster; 0: none
     #[prost(int64, tag = "52")]
     pub backed_up_at_ms: i64,
+    /// whether its recipients were post-quantum; absent: made before format 8
+    #[prost(bool, optional, tag = "310")]
+    pub backup_post_quantum: ::core::option::Option<bool>,
     /// why this server's last automatic backup failed; empty: no failure
     #[prost(string, tag = "56")]
     pub backup_problem: ::prost::alloc::string::String,
@@ -370,6 +373,23 @@ pub struct Member {
     pub non_voter: bool,
     #[prost(message, optional, tag = "201")]
     pub replication: ::core::option::Option<Replication>,
+    #[prost(message, optional, tag = "310")]
+    pub peer_key: ::core::option::Option<PeerKey>,
+}
+/// The key with which a server authenticates to the other servers. Absent: an older release.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerKey {
+    /// ML-DSA-65, and the previous key is retired; otherwise ECDSA P-256
+    #[prost(bool, tag = "1")]
+    pub post_quantum: bool,
+    #[prost(int64, tag = "2")]
+    pub created_at_ms: i64,
+    /// it is too old, does not match the `pq` setting, or its renewal is incomplete
+    #[prost(bool, tag = "3")]
+    pub renewal_due: bool,
+    /// it has been too old for a day
+    #[prost(bool, tag = "4")]
+    pub renewal_overdue: bool,
 }
 /// A server's latest self-reported health, for information only. Absent if the server has not reported yet or runs an
 /// older release.
@@ -934,6 +954,12 @@ pub struct AgentSight {
     pub streams: bool,
     #[prost(message, repeated, tag = "7")]
     pub namesakes: ::prost::alloc::vec::Vec<Namesake>,
+    /// empty: not reported
+    #[prost(string, tag = "20")]
+    pub agent_version: ::prost::alloc::string::String,
+    /// authenticates with an ML-DSA SVID
+    #[prost(bool, tag = "320")]
+    pub post_quantum: bool,
 }
 /// Another agent that joined with the same name, and whose SVID is valid.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

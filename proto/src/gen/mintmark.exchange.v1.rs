@@ -30,6 +30,9 @@ pub struct ExchangeTokenResponse {
     /// the earliest expiry of the JWT-SVIDs
     #[prost(int64, tag = "5")]
     pub jwt_not_after_ms: i64,
+    /// the entry allows only ML-DSA roots
+    #[prost(bool, tag = "6")]
+    pub require_post_quantum: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutIssuerRequest {

@@ -383,7 +383,7 @@ pub struct Command {
     pub term: u64,
     #[prost(
         oneof = "command::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 46, 50, 51, 52, 53, 54, 55, 56, 70, 71, 72, 73, 74, 60, 61, 80, 81, 82, 83, 84, 85, 100, 101, 102, 103, 104, 105, 106, 107, 160, 161, 162, 163, 164, 165, 120, 121, 122, 123, 124, 130, 131, 132, 133, 134, 180, 181, 182, 183, 200, 210, 230, 240, 241, 242, 243, 244, 250, 260, 261, 270, 271, 280, 281"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 46, 50, 51, 52, 53, 54, 55, 56, 70, 71, 72, 73, 74, 60, 61, 80, 81, 82, 83, 84, 85, 100, 101, 102, 103, 104, 105, 106, 107, 160, 161, 162, 163, 164, 165, 120, 121, 122, 123, 124, 130, 131, 132, 133, 134, 180, 181, 182, 183, 200, 210, 230, 240, 241, 242, 243, 244, 250, 260, 261, 270, 271, 280, 281, 310, 311"
     )]
     pub body: ::core::option::Option<command::Body>,
 }
@@ -603,6 +603,11 @@ pub mod command {
         RecordAuditArchive(super::RecordAuditArchive),
         #[prost(message, tag = "281")]
         ReleaseAuditEvents(super::ReleaseAuditEvents),
+        /// since format 8, as is the next field
+        #[prost(message, tag = "310")]
+        RenewPeerKey(super::RenewPeerKey),
+        #[prost(message, tag = "311")]
+        RetirePeerKey(super::RetirePeerKey),
     }
 }
 /// The payload of one log entry: the commands that were queued when the leader started writing it. They are applied in
@@ -1094,6 +1099,9 @@ pub mod acknowledge_bundle {
         /// since format 5: as in AttestedNode; sent with the version
         #[prost(string, tag = "20")]
         pub host: ::prost::alloc::string::String,
+        /// since format 8: as in AttestedNode
+        #[prost(bool, tag = "320")]
+        pub post_quantum: bool,
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1283,6 +1291,27 @@ pub struct ConfirmTrustDomainKey {
     pub node_id: u64,
     #[prost(bool, tag = "2")]
     pub switched: bool,
+}
+/// Records the sending server's next peer key. Its previous key remains valid until `RetirePeerKey`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewPeerKey {
+    #[prost(uint32, tag = "1")]
+    pub generation: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    pub spki_sha256: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub certificate: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bool, tag = "4")]
+    pub post_quantum: bool,
+    /// of the key that signed the certificate
+    #[prost(bytes = "vec", tag = "5")]
+    pub trust_domain_key_pin: ::prost::alloc::vec::Vec<u8>,
+}
+/// Records that the sending server has switched to the peer key of this generation.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetirePeerKey {
+    #[prost(uint32, tag = "1")]
+    pub generation: u32,
 }
 /// Records a request that was denied before it became an intent, because the audit log must also include denials. Rate
 /// limited by the proposer.

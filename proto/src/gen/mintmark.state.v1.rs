@@ -181,6 +181,12 @@ pub struct Entry {
     pub disable_x509_svid_prefetch: bool,
     #[prost(bool, tag = "17")]
     pub jwt_svid_include_jti: bool,
+    /// "ec-p384", "rsa-2048" or "ml-dsa-65"; empty: ec-p256. Format 8
+    #[prost(string, tag = "18")]
+    pub key_type: ::prost::alloc::string::String,
+    /// format 8
+    #[prost(bool, tag = "19")]
+    pub require_post_quantum: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AttestedNode {
@@ -244,6 +250,11 @@ pub struct AttestedNode {
     /// since format 7
     #[prost(string, tag = "240")]
     pub instance: ::prost::alloc::string::String,
+    /// Whether the agent authenticated its last acknowledgement with an ML-DSA SVID.
+    ///
+    /// since format 8
+    #[prost(bool, tag = "320")]
+    pub post_quantum: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinToken {
@@ -339,6 +350,10 @@ pub struct Authority {
     /// Since format 7: the longest lifetime of the SVIDs that it signed for mesh proxies.
     #[prost(uint64, tag = "203")]
     pub proxy_svid_ttl_seconds: u64,
+    /// Since format 8: the self-signed ML-DSA-65 root in DER, which signs the SVIDs that have ML-DSA keys. Its key is in
+    /// the same vault record, and it shares the authority's life cycle.
+    #[prost(bytes = "vec", tag = "204")]
+    pub post_quantum_certificate: ::prost::alloc::vec::Vec<u8>,
 }
 /// The key of the next X.509 authority, while an offline CA signs its CSR.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -412,6 +427,23 @@ pub struct Server {
     /// since format 7: the last one that included this server
     #[prost(message, optional, tag = "201")]
     pub kek_migration: ::core::option::Option<KekMigration>,
+    /// since format 8; absent: it has the key that it was admitted with
+    #[prost(message, optional, tag = "310")]
+    pub peer_key_renewal: ::core::option::Option<PeerKeyRenewal>,
+}
+/// The last renewal of a server's peer key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerKeyRenewal {
+    /// the number of renewals, which the peer certificate also contains
+    #[prost(uint32, tag = "1")]
+    pub generation: u32,
+    #[prost(int64, tag = "2")]
+    pub renewed_at_ms: i64,
+    #[prost(bool, tag = "3")]
+    pub post_quantum: bool,
+    /// accepted until the server has switched to the new key; then empty
+    #[prost(bytes = "vec", tag = "4")]
+    pub previous_spki_sha256: ::prost::alloc::vec::Vec<u8>,
 }
 /// An operator's request that a server reseal its vault.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -880,6 +912,9 @@ pub struct Snapshot {
     pub rebirth: ::core::option::Option<Rebirth>,
     #[prost(int64, tag = "29")]
     pub backed_up_at_ms: i64,
+    /// whether the last backup had post-quantum recipients; since format 8
+    #[prost(bool, optional, tag = "310")]
+    pub backup_post_quantum: ::core::option::Option<bool>,
     /// the most recent replacement
     #[prost(message, optional, tag = "40")]
     pub replacement: ::core::option::Option<Replacement>,
@@ -1051,6 +1086,8 @@ impl AuthorityState {
 pub enum PqMode {
     Off = 0,
     Hybrid = 1,
+    /// since format 8: hybrid, and each X.509 authority also has a pure ML-DSA-65 root
+    Full = 2,
 }
 impl PqMode {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1061,6 +1098,7 @@ impl PqMode {
         match self {
             Self::Off => "PQ_MODE_OFF",
             Self::Hybrid => "PQ_MODE_HYBRID",
+            Self::Full => "PQ_MODE_FULL",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1068,6 +1106,7 @@ impl PqMode {
         match value {
             "PQ_MODE_OFF" => Some(Self::Off),
             "PQ_MODE_HYBRID" => Some(Self::Hybrid),
+            "PQ_MODE_FULL" => Some(Self::Full),
             _ => None,
         }
     }

@@ -164,6 +164,13 @@ pub struct Entry {
     pub created_at: i64,
     #[prost(message, optional, tag = "16")]
     pub additional_attributes: ::core::option::Option<entry::AdditionalAttributes>,
+    /// Mintmark's extensions, which SPIRE's clients ignore.
+    ///
+    /// empty: ec-p256
+    #[prost(string, tag = "1001")]
+    pub key_type: ::prost::alloc::string::String,
+    #[prost(bool, tag = "1002")]
+    pub require_post_quantum: bool,
 }
 /// Nested message and enum types in `Entry`.
 pub mod entry {
@@ -208,6 +215,11 @@ pub struct EntryMask {
     pub created_at: bool,
     #[prost(bool, tag = "16")]
     pub additional_attributes: bool,
+    /// Mintmark's extensions. An update with neither a mask nor a key type does not reset them.
+    #[prost(bool, tag = "1001")]
+    pub key_type: bool,
+    #[prost(bool, tag = "1002")]
+    pub require_post_quantum: bool,
 }
 /// An attested node.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -277,6 +289,9 @@ pub struct Bundle {
     pub sequence_number: u64,
     #[prost(message, repeated, tag = "6")]
     pub wit_authorities: ::prost::alloc::vec::Vec<WitKey>,
+    /// Mintmark's extension: ML-DSA-65 roots, selected by the mask's `x509_authorities`.
+    #[prost(message, repeated, tag = "1001")]
+    pub post_quantum_authorities: ::prost::alloc::vec::Vec<X509Certificate>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct X509Certificate {

@@ -12,14 +12,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, KeyType, RegistrationEntry};
 use mintmark_identity::selector::{Selector, SelectorError, Selectors};
 use mintmark_identity::spiffe_id::{SpiffeId, SpiffeIdError};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::agent::agent_to_spire;
 use mintmark_proto::convert::entry::{
-    apply_entry_update, entry_from_create_request, entry_from_spire, entry_to_spire,
-    parse_requested_id,
+    FULL_ENTRY_MASK, apply_entry_update, entry_from_create_request, entry_from_spire,
+    entry_to_spire, parse_requested_id,
 };
 use mintmark_proto::convert::svid::{JwtSvidRecord, X509SvidRecord, join_token_to_spire};
 use mintmark_proto::convert::{ConvertError, FieldProblem};
@@ -60,13 +60,13 @@ prop_compose! {
         selectors in selectors(),
         (x509_svid_ttl, jwt_svid_ttl) in (ttl(), ttl()),
         federates_with in prop::collection::btree_set(domain(), 0..3),
-        flags in any::<[bool; 5]>(),
+        (flags, key_type) in (any::<[bool; 6]>(), prop::sample::select(KeyType::ALL.to_vec())),
         expires_at in prop::option::of((1..=i64::MAX / 1000).prop_map(Timestamp::from_unix_secs)),
         dns_names in prop::collection::vec("[a-z]{1,8}\\.test", 0..3),
         hint in "[a-z]{0,8}",
         created_at in seconds(),
     ) -> RegistrationEntry {
-        let [admin, downstream, store_svid, no_prefetch, jti] = flags;
+        let [admin, downstream, store_svid, no_prefetch, jti, require_post_quantum] = flags;
         RegistrationEntry {
             id: EntryId::parse(id_text).unwrap(),
             revision, spiffe_id, parent_id, selectors, x509_svid_ttl, jwt_svid_ttl,
@@ -74,6 +74,7 @@ prop_compose! {
             created_at,
             disable_x509_svid_prefetch: no_prefetch,
             jwt_svid_include_jti: jti,
+            key_type, require_post_quantum,
         }
     }
 }
@@ -186,6 +187,8 @@ fn full_entry() -> RegistrationEntry {
         created_at: Timestamp::from_unix_secs(5),
         disable_x509_svid_prefetch: true,
         jwt_svid_include_jti: true,
+        key_type: KeyType::MlDsa65,
+        require_post_quantum: true,
     }
 }
 
@@ -448,6 +451,38 @@ fn an_input_mask_changes_exactly_what_it_names() {
         }
         assert_eq!(entry_to_spire(&updated, None), expected, "{name}");
     }
+}
+
+#[test]
+fn a_client_that_does_not_know_key_types_does_not_reset_them() {
+    let current = full_entry();
+    let mut update = entry_to_spire(&current, None);
+    (update.key_type, update.require_post_quantum) = (String::new(), false);
+    let older_mask = types::EntryMask {
+        key_type: false,
+        require_post_quantum: false,
+        ..FULL_ENTRY_MASK
+    };
+    for mask in [None, Some(&older_mask)] {
+        assert_eq!(
+            apply_entry_update(&current, &update, mask).unwrap(),
+            current
+        );
+    }
+    let reset = apply_entry_update(&current, &update, Some(&FULL_ENTRY_MASK)).unwrap();
+    assert_eq!(
+        (reset.key_type, reset.require_post_quantum),
+        (KeyType::EcP256, false)
+    );
+    update.key_type = "ec-p256".into();
+    assert_eq!(apply_entry_update(&current, &update, None).unwrap(), reset);
+    update.key_type = "dsa".into();
+    assert_eq!(
+        apply_entry_update(&current, &update, None)
+            .unwrap_err()
+            .field,
+        "key_type"
+    );
 }
 
 #[test]

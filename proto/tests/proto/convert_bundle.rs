@@ -52,6 +52,7 @@ fn bundle() -> Bundle {
         trust_domain: TrustDomain::parse("td.test").unwrap(),
         x509: vec![anchor(false), anchor(true)],
         jwt: vec![authority("a", Some(99), false), authority("b", None, true)],
+        post_quantum: Vec::new(),
         wit: vec![authority("w", Some(77), false)],
         sequence: Some(5 << 40),
         refresh_hint: Some(Duration::from_secs(300)),

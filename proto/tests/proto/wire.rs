@@ -1,6 +1,7 @@
 //! Pins the field numbers, types and methods that other implementations rely on, and the encoding of audit leaves.
 //!
 //! The tables in `wire/*.txt` come from the upstream protocol definitions, so changing a line breaks a peer.
+//! Fields numbered above 1000 in SPIRE's messages are Mintmark's extensions.
 
 #![allow(
     clippy::unwrap_used,

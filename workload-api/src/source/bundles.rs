@@ -72,8 +72,7 @@ impl X509Bundles {
         let bundle = self.0.get(trust_domain)?;
         Some(
             bundle
-                .x509
-                .iter()
+                .all_x509_authorities()
                 .map(|anchor| anchor.certificate.as_slice())
                 .collect(),
         )
@@ -100,7 +99,7 @@ fn x509_bundle(
     let mut bundle = Bundle::empty(domain.clone());
     for der in authorities {
         match BundleCertificate::parse(der) {
-            Ok(anchor) => bundle.x509.push(anchor),
+            Ok(anchor) => bundle.add_x509_authority(anchor),
             Err(error) => {
                 tracing::debug!(trust_domain = %domain, %error, "skipping an X.509 authority");
             }

@@ -110,7 +110,9 @@ impl X509Context {
             .as_set()
             .iter()
             .map(|bundle| {
-                let der = bundle.x509.iter().map(|anchor| anchor.certificate.clone());
+                let der = bundle
+                    .all_x509_authorities()
+                    .map(|anchor| anchor.certificate.clone());
                 (bundle.trust_domain.clone(), der.collect())
             })
             .collect();

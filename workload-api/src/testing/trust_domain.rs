@@ -14,6 +14,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::{
     Audience, JwtClaims, JwtSvidError, jwt_signing_input, verify_jwt_svid,
 };
+use mintmark_identity::svid::x509::authority::post_quantum_authority;
 use mintmark_identity::svid::x509::{
     CaCertificate, CaSubject, LeafRequest, LeafSubject, Serial, prepare_leaf, self_signed_authority,
 };
@@ -77,6 +78,22 @@ impl FakeTrustDomain {
         }
     }
 
+    /// Creates a trust domain whose root and X.509-SVIDs have ML-DSA-65 keys.
+    ///
+    /// # Panics
+    /// If `name` is not a valid trust domain name.
+    #[must_use]
+    pub fn post_quantum(name: &str) -> Self {
+        let mut domain = Self::new(name);
+        let key = AuthorityKey::generate(true).and_then(AuthorityKey::with_post_quantum_key);
+        domain.key = Arc::new(key.unwrap());
+        let validity = Validity::issued_at(domain.clock.now(), YEAR);
+        let (serial, subject) = (Serial::draw(&SystemEntropy), CaSubject::default());
+        let der = post_quantum_authority(&domain.name, &domain.key, serial, validity, &subject);
+        domain.x509 = CaCertificate::parse(&der.unwrap()).unwrap();
+        domain
+    }
+
     /// Starts an agent that serves the identities with these paths, such as `/web`, to every caller.
     ///
     /// # Panics
@@ -131,7 +148,8 @@ impl FakeTrustDomain {
     /// If `path` is not a valid SPIFFE ID path.
     #[must_use]
     pub fn x509_svid(&self, path: &str, hint: &str, life: Duration) -> X509svid {
-        let key = SigningKey::generate(KeyAlgorithm::EcP256).unwrap();
+        let root_key = self.key.post_quantum().unwrap_or(self.key.native());
+        let key = SigningKey::generate(root_key.algorithm()).unwrap();
         X509svid {
             spiffe_id: self.spiffe_id(path).to_string(),
             x509_svid: self.leaf(path, &key, life),

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mintmark_identity::entry::KeyType;
+use mintmark_identity::key_manager::SigningKey;
 use mintmark_workload_api::error::SourceError;
 use mintmark_workload_api::testing::{FakeAgent, FakeTrustDomain};
 use mintmark_workload_api::{AllowedPeers, Connection, Error, JwtSource, Listener};
@@ -196,4 +198,68 @@ async fn the_fake_agent_makes_tokens_that_it_finds_valid_for_their_audience() {
     assert!(source.validate("others", &token.token).await.is_err());
     agent.withdraw();
     assert!(source.fetch(&audience).await.unwrap_err().is_no_identity());
+}
+
+fn agent_with(key_type: KeyType, issuer: &FakeTrustDomain, roots: &[u8]) -> FakeAgent {
+    let (agent, hour) = (issuer.agent(&["/w"]), Duration::from_secs(3_600));
+    let key = SigningKey::generate(key_type.algorithm()).unwrap();
+    let mut svid = issuer.x509_svid("/w", "", hour);
+    svid.x509_svid = issuer.leaf("/w", &key, hour);
+    svid.x509_svid_key = key.to_pkcs8().unwrap().to_vec();
+    svid.bundle = roots.to_vec();
+    agent.api().say_x509(vec![svid], &[]);
+    agent
+}
+
+async fn can_connect(from: &FakeAgent, to: &FakeAgent) -> bool {
+    let members = AllowedPeers::members_of("example.org".parse().unwrap());
+    let clients = server(to, members.clone()).await;
+    let address = clients.local_addr();
+    tokio::spawn(greet(clients));
+    let connection = from
+        .source()
+        .await
+        .mutual_tls(members)
+        .connect(address)
+        .await;
+    connection.is_ok() && read(connection).await.is_ok()
+}
+
+#[tokio::test]
+async fn all_key_types_interoperate_unless_a_peer_has_only_ml_dsa_roots() {
+    let (classical, ml_dsa) = (domain(), FakeTrustDomain::post_quantum("example.org"));
+    // Changes the OID of ML-DSA-65 to one that is not assigned.
+    let mut unknown = ml_dsa.anchor();
+    while let Some(at) = unknown
+        .windows(6)
+        .position(|oid| oid == [1, 101, 3, 4, 3, 18])
+    {
+        unknown[at + 5] = 127;
+    }
+    let roots = [unknown, classical.anchor(), ml_dsa.anchor()].concat();
+    let agents = KeyType::ALL.map(|key_type| {
+        let issuer = if key_type.is_post_quantum() {
+            &ml_dsa
+        } else {
+            &classical
+        };
+        (key_type, agent_with(key_type, issuer, &roots))
+    });
+    let strict = agent_with(KeyType::MlDsa65, &ml_dsa, &ml_dsa.anchor());
+    for (key_type, agent) in &agents {
+        for (other_type, other) in &agents {
+            assert!(
+                can_connect(agent, other).await,
+                "{key_type} to {other_type}"
+            );
+        }
+        assert_eq!(
+            can_connect(agent, &strict).await,
+            key_type.is_post_quantum()
+        );
+        assert_eq!(
+            can_connect(&strict, agent).await,
+            key_type.is_post_quantum()
+        );
+    }
 }

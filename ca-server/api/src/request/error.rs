@@ -508,7 +508,11 @@ const fn sign_in_codes(error: &SignInError) -> (Code, GrpcCode) {
 fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
     match error {
         IssueError::NoEntry(_) | IssueError::NoPodEntry => (code::NOT_FOUND, GrpcCode::NotFound),
-        IssueError::PodTtlTooShort { .. } => (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument),
+        IssueError::PodTtlTooShort { .. }
+        | IssueError::WrongKeyType(_)
+        | IssueError::RequirementNotEnforceable => {
+            (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument)
+        }
         IssueError::TokenExchangeEntryGone => (code::DENIED_MEANWHILE, GrpcCode::PermissionDenied),
         IssueError::ServerBehindCaller => (code::BEHIND, GrpcCode::Unavailable),
         IssueError::NotReady => (code::NOT_READY, GrpcCode::Unavailable),
@@ -517,6 +521,7 @@ fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
         IssueError::NoAuthority(_) | IssueError::PodAuthorityEndsSoon { .. } => {
             (code::NO_AUTHORITY, GrpcCode::Unavailable)
         }
+        IssueError::NoPostQuantumAuthority => (code::CONFLICT, GrpcCode::FailedPrecondition),
         IssueError::Keyring(error) => keyring_codes(error),
         IssueError::Authority(_) => (code::INTERNAL, GrpcCode::Internal),
         IssueError::Profile(_) | IssueError::Claims(_) => {

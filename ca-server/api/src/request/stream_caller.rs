@@ -114,6 +114,13 @@ impl StreamCaller {
         self.connection_identity.as_ref()?.svid_expiry()
     }
 
+    /// Returns true if the caller had a valid ML-DSA SVID at the last read.
+    #[must_use]
+    pub fn is_post_quantum(&self) -> bool {
+        let identity = self.connection_identity.as_ref();
+        identity.is_some_and(ConnectionIdentity::is_post_quantum)
+    }
+
     /// Every re-attestation supersedes the SVID of the agent's push stream. The agent only opens another stream, and a
     /// refusal of that one is confirmed.
     fn needs_confirmation(&self, denied: &AccessDenied) -> bool {

@@ -42,7 +42,9 @@ impl wire::debug_server::Debug for DebugService {
         let last = svid.chain().last();
         let answer = self.guard.consensus.read(|state| {
             let anchors = state.trust_bundle();
-            let anchors = anchors.iter().flat_map(|bundle| &bundle.x509);
+            let anchors = anchors
+                .iter()
+                .flat_map(|bundle| bundle.all_x509_authorities());
             let root = anchors
                 .into_iter()
                 .find(|anchor| last.is_some_and(|last| is_issuer(anchor, last)));

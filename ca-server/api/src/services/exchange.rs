@@ -2,7 +2,7 @@
 //!
 //! - A token is marked as used in the log before any SVID is signed for it.
 //! - Per-address rate limits are checked before any cryptography.
-//! - Errors may include the token's claims, but reveal nothing about entries.
+//! - Errors may include the token's claims, but reveal nothing about entries that the token does not match.
 
 mod delegations;
 
@@ -19,14 +19,17 @@ use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::header::KEY_TYPE_HEADER;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{
     ExchangeToken, PutTokenIssuer, RemoveTokenIssuer, command,
 };
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::metrics::svids::SvidKind;
+use mintmark_signer::issuance::IssueError;
 use mintmark_signer::issuance::subject::SvidSubject;
 use mintmark_state::{FORMAT_RELEASE_0_3, State};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use crate::issuance::svid_requests::SvidRequestHandler;
@@ -57,8 +60,8 @@ impl wire::exchange_server::Exchange for ExchangeService {
             .await?;
         self.guard.rate_limit_anonymous_attempt(&caller, None)?;
         let request = request.into_inner();
-        let given = self.exchange(&caller, permit, &request).await?;
-        Ok(Response::new(given))
+        let given = self.exchange(&caller, permit, &request).await;
+        given.map(Response::new).map_err(with_key_type_header)
     }
 
     async fn put_issuer(
@@ -149,6 +152,19 @@ impl wire::exchange_server::Exchange for ExchangeService {
     }
 }
 
+/// Converts an error, and names the key type with which the caller can retry.
+fn with_key_type_header(error: ApiError) -> Status {
+    let ApiError::Issue(IssueError::WrongKeyType(key_type)) = error else {
+        return error.into();
+    };
+    let mut status = Status::from(error);
+    status.metadata_mut().insert(
+        KEY_TYPE_HEADER,
+        MetadataValue::from_static(key_type.as_str()),
+    );
+    status
+}
+
 impl ExchangeService {
     async fn exchange(
         &self,
@@ -166,15 +182,19 @@ impl ExchangeService {
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         slot.release_after_yield().await;
         let evidence = self.verify(caller, &request.token).await?;
-        let (entry_id, entry_revision) = self.find_entry(&evidence, &request.spiffe_id).await?;
+        let entry = self.find_entry(&evidence, &request.spiffe_id).await?;
+        // The signer would refuse too, but only after the token has been used.
+        if !entry.key_type.accepts(csr.key_type()) {
+            return Err(IssueError::WrongKeyType(entry.key_type).into());
+        }
         let body = command::Body::ExchangeToken(ExchangeToken {
             issuer: evidence.issuer.name.clone(),
             token_sha256: evidence.token_sha256.to_vec(),
             issued_at_ms: evidence.issued_at.unix_millis(),
             expires_at_ms: evidence.expires_at.unix_millis(),
             selectors: evidence.selectors.iter().map(ToString::to_string).collect(),
-            entry_id,
-            entry_revision,
+            entry_id: entry.id.to_string(),
+            entry_revision: entry.revision,
             key_sha256: csr.spki_sha256().to_vec(),
             token_id: evidence.token_id.clone(),
         });
@@ -182,13 +202,15 @@ impl ExchangeService {
         self.guard
             .propose_for_anonymous(caller, body, subject)
             .await?;
-        self.issue(permit, &evidence, csr, &request.audiences).await
+        self.issue(permit, &evidence, &entry, csr, &request.audiences)
+            .await
     }
 
     async fn issue(
         &self,
         permit: Permit,
         evidence: &ProgramTokenEvidence,
+        entry: &RegistrationEntry,
         csr: VerifiedCsr,
         audiences: &[String],
     ) -> Result<wire::ExchangeTokenResponse, ApiError> {
@@ -206,6 +228,7 @@ impl ExchangeService {
             certificate_chain: signed.chain,
             jwt_not_after_ms: ends.min().map_or(0, Timestamp::unix_millis),
             jwt_svids: tokens.into_iter().map(|one| one.token).collect(),
+            require_post_quantum: entry.require_post_quantum,
         })
     }
 
@@ -241,7 +264,7 @@ impl ExchangeService {
         &self,
         evidence: &ProgramTokenEvidence,
         spiffe_id: &str,
-    ) -> Result<(String, u64), ApiError> {
+    ) -> Result<RegistrationEntry, ApiError> {
         let now = self.guard.host.clock.now();
         let is_asked = |entry: &&RegistrationEntry| {
             spiffe_id.is_empty() || entry.spiffe_id.as_str() == spiffe_id
@@ -249,10 +272,7 @@ impl ExchangeService {
         let look = |state: &State| {
             let found = state.entries_for_token(&evidence.issuer, &evidence.selectors, now);
             let found = found.into_iter().filter(is_asked);
-            let of = |one: &RegistrationEntry| {
-                (one.id.to_string(), one.revision, one.spiffe_id.to_string())
-            };
-            found.map(of).collect::<Vec<_>>()
+            found.cloned().collect::<Vec<_>>()
         };
         let consensus = &self.guard.consensus;
         let mut found = consensus.read(look);
@@ -262,13 +282,13 @@ impl ExchangeService {
             found = consensus.read(look);
         }
         match found.as_slice() {
-            [(id, revision, _)] => Ok((id.clone(), *revision)),
+            [entry] => Ok(entry.clone()),
             [] => {
                 let detail = without_entry(&evidence.issuer, &evidence.selectors, spiffe_id);
                 Err(ProgramTokenError::NoMatchingEntry(detail).into())
             }
             several => {
-                let ids: Vec<&str> = several.iter().map(|(_, _, id)| &**id).collect();
+                let ids: Vec<&str> = several.iter().map(|one| one.spiffe_id.as_str()).collect();
                 let problem = format!(
                     "is required, because the token matches {}",
                     ids.join(" and ")

@@ -101,7 +101,7 @@ fn show(domain: &FederatedTrustDomain, state: &State) -> wire::Domain {
         endpoint: record.endpoint.clone(),
         has_bundle: bundle.is_some(),
         sequence: bundle.and_then(|bundle| bundle.sequence).unwrap_or(0),
-        x509_authorities: bundle.map_or(0, |bundle| count(bundle.x509.len())),
+        x509_authorities: bundle.map_or(0, |bundle| count(bundle.all_x509_authorities().count())),
         jwt_authorities: bundle.map_or(0, |bundle| count(bundle.jwt.len())),
         bundle_changed_at_ms: record.bundle_changed_at_ms,
         fetched_at_ms: record.fetched_at_ms,

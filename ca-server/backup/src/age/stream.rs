@@ -10,7 +10,7 @@ use super::keys::AgeIdentity;
 
 /// The first line of the header.
 pub(super) const VERSION_LINE: &[u8] = b"age-encryption.org/v1\n";
-/// Maximum header size, which `age` does not limit. Mintmark's own headers are a few hundred bytes.
+/// Maximum header size, which `age` does not limit. Mintmark's own headers take up to 1.6 kB for each recipient.
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
 /// Maximum number of header lines. This is limited because `age` reparses the header after each line. Each recipient
 /// takes two lines.
@@ -86,7 +86,7 @@ impl<R: Read> Decryptor<R> {
         if file.work_factor().is_some() {
             return Err(AgeError::NeedsPassphrase);
         }
-        file.decrypt(identities.iter().map(|identity| &identity.0 as _))
+        file.decrypt(identities.iter().map(AgeIdentity::as_age))
     }
 }
 

@@ -21,7 +21,7 @@ fn decrypt(file: &[u8], identity: AgeIdentity) -> Result<Vec<u8>, AgeError> {
 }
 
 fn identity(seed: u64) -> AgeIdentity {
-    AgeIdentity::generate(&SeededEntropy::new(seed)).unwrap()
+    AgeIdentity::generate_classical(&SeededEntropy::new(seed)).unwrap()
 }
 
 #[test]
@@ -168,6 +168,57 @@ fn keys_are_accepted_in_either_case() {
         recipient
     );
     assert_eq!(recipient.to_string().to_uppercase().parse(), Ok(recipient));
+}
+
+fn post_quantum(seed: u64) -> AgeIdentity {
+    AgeIdentity::generate(&SeededEntropy::new(seed)).unwrap()
+}
+
+#[test]
+fn the_largest_number_of_post_quantum_recipients_fits_the_header_limit() {
+    let mut recipients = vec![post_quantum(2).recipient(); mintmark_state::BACKUP_RECIPIENTS_MAX];
+    recipients[0] = post_quantum(1).recipient();
+    let file = encrypt(b"content", &recipients);
+    assert_eq!(decrypt(&file, post_quantum(1)).unwrap(), b"content");
+    assert!(matches!(
+        decrypt(&file, identity(1)),
+        Err(AgeError::NoMatchingKey)
+    ));
+}
+
+#[test]
+fn one_key_file_opens_both_kinds_of_backups_but_recipients_cannot_be_mixed() {
+    let texts = [identity(1), post_quantum(1)].map(|key| key.to_secret_text().to_string());
+    let keys = AgeIdentity::parse_file(&texts.join("\n")).unwrap();
+    let recipients: Vec<_> = keys.iter().map(AgeIdentity::recipient).collect();
+    assert_eq!(
+        check_not_mixed(&recipients),
+        Err(AgeKeyError::MixedRecipients)
+    );
+    for one in recipients.chunks(1) {
+        assert_eq!(check_not_mixed(one), Ok(()));
+        assert!(Decryptor::new(encrypt(b"content", one).as_slice(), &keys).is_ok());
+    }
+}
+
+#[test]
+fn mistakes_with_post_quantum_keys_are_named() {
+    let key = post_quantum(1);
+    let public = key.recipient().to_string();
+    assert!(public.starts_with("age1pq1"));
+    assert_eq!(public.to_uppercase().parse(), Ok(key.recipient()));
+    assert_eq!(
+        public[..1_000].parse::<AgeRecipient>(),
+        Err(AgeKeyError::Malformed)
+    );
+    assert_eq!(
+        key.to_secret_text().parse::<AgeRecipient>(),
+        Err(AgeKeyError::UnexpectedSecretKey)
+    );
+    assert_eq!(
+        public.parse::<AgeIdentity>().err(),
+        Some(AgeKeyError::UnexpectedPublicKey)
+    );
 }
 
 /// The files are the output of `backup keygen` and `backup create` of release 0.3, for a throwaway cluster.

@@ -1,12 +1,19 @@
 //! Tests how often bundle endpoints are polled, and how their responses are handled.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
+use mintmark_consensus::ProposeError;
+use mintmark_identity::authority_key::AuthorityKey;
+use mintmark_identity::bundle::BundleCertificate;
 use mintmark_identity::partner_bundle::is_trust_problem;
+use mintmark_identity::svid::x509::authority::post_quantum_authority;
+use mintmark_identity::svid::x509::{CaSubject, Serial};
+use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::{PutFederation, RaiseFormat, RemoveFederation};
 use mintmark_proto::mintmark::state::v1::BundleEndpoint as EndpointRecord;
 use mintmark_runtime::task::Tasks;
 use mintmark_signer::testing::TestSigner;
 use mintmark_state::FORMAT_NEWEST;
+use mintmark_state::testing::local_actor;
 
 use super::*;
 use crate::settings::FetchSettings;
@@ -39,8 +46,11 @@ fn put(domain: &str, endpoint_id: &str, bundle: Vec<u8>) -> command::Body {
 
 impl World {
     async fn new() -> Self {
+        Self::in_format(FORMAT_NEWEST).await
+    }
+
+    async fn in_format(format: u32) -> Self {
         let (server, tasks) = (TestSigner::new().await, Tasks::new());
-        let format = FORMAT_NEWEST;
         let raise = command::Body::RaiseFormat(RaiseFormat { format });
         server.apply(raise).await;
         let authority = FakeAuthority::new();
@@ -246,4 +256,47 @@ async fn fed_38_an_endpoint_of_a_third_trust_domain_is_known_by_the_bundle_of_th
     assert!(world.refresh().await.is_err(), "the partner does not vouch");
     world.endpoint.behaviour().certificate = host.sign(id, VALIDITY_YEARS);
     world.refresh().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn ml_dsa_roots_wait_for_format_8_without_delaying_classical_ones() {
+    let world = Box::pin(World::in_format(FORMAT_GUARDS)).await;
+    let (server, mut bundle) = (
+        &world.server,
+        world.authority.bundle(PARTNER_TRUST_DOMAIN, 3),
+    );
+    let domain = bundle.trust_domain.clone();
+    let key = AuthorityKey::generate(true).and_then(AuthorityKey::with_post_quantum_key);
+    let serial = Serial::draw(server.host.entropy.as_ref());
+    let validity = Validity::issued_at(server.host.clock.now(), HINT);
+    let root = post_quantum_authority(
+        &domain,
+        &key.unwrap(),
+        serial,
+        validity,
+        &CaSubject::default(),
+    );
+    bundle.add_x509_authority(BundleCertificate::parse(&root.unwrap()).unwrap());
+    world.endpoint.behaviour().body = bundle.to_post_quantum_document();
+    let stored = |state: &State| {
+        state
+            .federated_bundle(&domain)
+            .unwrap()
+            .post_quantum
+            .clone()
+    };
+
+    let manual = put(PARTNER_TRUST_DOMAIN, ID, bundle.to_document());
+    let refused = server.consensus.propose(manual, local_actor(), None).await;
+    assert!(matches!(refused, Err(ProposeError::Format(_))));
+    world.refresh().await.unwrap();
+    assert_eq!(world.known(), (Some(3), String::new()));
+    assert!(server.consensus.read(stored).is_empty());
+
+    let format = FORMAT_POST_QUANTUM;
+    server
+        .apply(command::Body::RaiseFormat(RaiseFormat { format }))
+        .await;
+    world.refresh().await.unwrap();
+    assert_eq!(server.consensus.read(stored), bundle.post_quantum);
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, KeyType, RegistrationEntry};
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -76,6 +76,8 @@ struct EntryProperties {
     admin: bool,
     downstream: bool,
     hint: String,
+    key_type: KeyType,
+    require_post_quantum: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -96,6 +98,8 @@ struct ClusterSpiffeIdSpec {
     auto_populate_dns_names: bool,
     fallback: bool,
     hint: String,
+    key_type: String,
+    require_post_quantum: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -118,6 +122,8 @@ struct StaticEntrySpec {
     downstream: bool,
     #[serde(rename = "storeSVID")]
     store_svid: bool,
+    key_type: String,
+    require_post_quantum: bool,
     class_name: String,
 }
 
@@ -206,6 +212,8 @@ impl PodEntryRule {
                 admin: fields.admin,
                 downstream: fields.downstream,
                 hint: fields.hint,
+                key_type: read_key_type(&fields.key_type, fields.require_post_quantum)?,
+                require_post_quantum: fields.require_post_quantum,
             },
             adds_service_dns_names: fields.auto_populate_dns_names,
         })
@@ -279,6 +287,8 @@ impl ClusterStaticEntry {
             admin: spec.admin,
             downstream: spec.downstream,
             hint: spec.hint.clone(),
+            key_type: read_key_type(&spec.key_type, spec.require_post_quantum)?,
+            require_post_quantum: spec.require_post_quantum,
         };
         let (spiffe_id, parent_id) = (
             read("spiffeID", &spec.spiffe_id)?,
@@ -319,12 +329,24 @@ impl EntryProperties {
             created_at: Timestamp::UNIX_EPOCH,
             disable_x509_svid_prefetch: false,
             jwt_svid_include_jti: false,
+            key_type: self.key_type,
+            require_post_quantum: self.require_post_quantum,
         }
     }
 }
 
 fn read_selector(text: &str) -> Result<Selector, String> {
     Selector::parse(text).map_err(|error| format!("selector {text:?}: {error}"))
+}
+
+fn read_key_type(text: &str, require_post_quantum: bool) -> Result<KeyType, String> {
+    let key_type = KeyType::from_field(text).map_err(|error| format!("keyType: {error}"))?;
+    if require_post_quantum && !key_type.is_post_quantum() {
+        return Err(format!(
+            "requirePostQuantum needs keyType ml-dsa-65, not {key_type}"
+        ));
+    }
+    Ok(key_type)
 }
 
 /// Parses a Go duration. An empty or zero value selects the default.

@@ -440,3 +440,33 @@ fn ignored_namespaces_are_patterns_for_whole_names() {
     assert_eq!(check("shop|open"), Some([true, false]));
     assert_eq!(check("*-dns"), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn resources_set_the_key_type_and_an_unusable_one_does_not_block_others() {
+    let cluster = cluster(RawEntrySettings::default()).await;
+    cluster.name_nodes().await;
+    cluster.finish_upgrade().await;
+    let pods = spiffe_id(json!({"spiffeIDTemplate": ISTIO_STYLE, "keyType": "ec-p384"}));
+    cluster.objects.put(&format!("{IDS}/pods"), pods);
+    for (key_type, is_required) in [
+        ("rsa-2048", false),
+        ("dsa", false),
+        ("ec-p256", true),
+        ("ml-dsa-65", true),
+    ] {
+        let entry = json!({"spec": {
+            "spiffeID": format!("spiffe://example.org/{key_type}"), "parentID": "spiffe://example.org/nodes",
+            "selectors": ["unix:uid:5"], "keyType": key_type, "requirePostQuantum": is_required,
+        }});
+        cluster
+            .objects
+            .put(&format!("{STATIC_ENTRIES}/{key_type}"), entry);
+    }
+    assert_eq!(entries(&cluster, 3).await.len(), 2);
+    let key_types =
+        |state: &State| BTreeSet::from_iter(state.entries().map(|one| one.key_type.as_field()));
+    assert_eq!(
+        cluster.server.consensus.read(key_types),
+        ["", "ec-p384", "rsa-2048"].into()
+    );
+}

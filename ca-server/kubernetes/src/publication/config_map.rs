@@ -132,7 +132,7 @@ impl ConfigMapPublisher {
             None => self.kubernetes.own_namespace()?,
         };
         let anchors = bundle.x509.iter().map(|anchor| &anchor.certificate);
-        let document = bundle.to_document();
+        let document = bundle.to_classical_document();
         let config_map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",

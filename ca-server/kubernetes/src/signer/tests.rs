@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use mintmark_identity::pem;
+use mintmark_proto::mintmark::raft::v1::{CreateEntries, command};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
 use serde_json::{Value, json};
 
@@ -201,4 +202,47 @@ async fn a_pod_can_renew_after_a_revocation_but_not_after_its_entry_is_deleted()
     assert!(request_chain(&cluster).await.is_some());
     cluster.delete("web").await;
     assert_eq!(request_chain(&cluster).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_gets_a_certificate_only_for_the_key_type_of_its_entry() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster.finish_upgrade().await;
+    let mut entry = mintmark_state::testing::entry("web", "/nodes", "/web", &["k8s:ns:shop"]);
+    entry.key_type = "ec-p384".to_owned();
+    cluster
+        .server
+        .apply(command::Body::CreateEntries(CreateEntries {
+            entries: vec![entry],
+        }))
+        .await;
+    cluster.objects.put(POD_PATH, pod());
+    assert_eq!(request_chain(&cluster).await, None);
+    let event = cluster
+        .objects
+        .wait_for("/api/v1/events", |event| Some(event.to_string()))
+        .await;
+    assert!(event.contains("has key type ec-p384"), "{event}");
+
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    cluster.objects.delete(REQUEST_PATH);
+    cluster.objects.put(REQUEST_PATH, certificate_request(&key));
+    assert_eq!(answer(&cluster).await["conditions"][0]["type"], "Issued");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_gets_no_certificate_if_its_entry_requires_post_quantum() {
+    let cluster = cluster_with_entry("k8s:ns:shop").await;
+    cluster.finish_upgrade().await;
+    cluster.enable_post_quantum().await;
+    cluster.objects.put(POD_PATH, pod());
+    assert!(request_chain(&cluster).await.is_some());
+    cluster.require_post_quantum("web").await;
+    assert_eq!(request_chain(&cluster).await, None);
+    let event = cluster
+        .objects
+        .wait_for("/api/v1/events", |event| Some(event.to_string()))
+        .await;
+    assert!(event.contains("cannot enforce"), "{event}");
 }

@@ -11,7 +11,9 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::jose::JwsAlgorithm;
 use mintmark_identity::key_manager::{KeyAlgorithm, KeyError, verify_signature};
-use mintmark_identity::svid::x509::authority::{CaCertificateError, SelfSignError};
+use mintmark_identity::svid::x509::authority::{
+    CaCertificateError, SelfSignError, post_quantum_authority,
+};
 use mintmark_identity::svid::x509::{CaCertificate, CaSubject, Serial, self_signed_authority};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{SVID_BACKDATE, Validity};
@@ -22,7 +24,7 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 use super::upstream::{self, UpstreamAuthority, UpstreamCause, UpstreamError};
-use mintmark_state::new_authority_lifetime;
+use mintmark_state::{authority_validity, new_authority_lifetime};
 
 /// Domain separator for the signature with which a server proves possession of a key.
 const PROOF_CONTEXT: &[u8] = b"mintmark-authority-proof-v1\0";
@@ -89,7 +91,7 @@ pub(super) fn create_authority(
 ) -> Result<NewAuthority, LifecycleError> {
     let lifetime = new_authority_lifetime(spec.settings, spec.kind);
     let validity = Validity::issued_at(spec.now, lifetime);
-    let hybrid = spec.kind == AuthorityKind::X509 && spec.settings.pq() == PqMode::Hybrid;
+    let hybrid = spec.kind == AuthorityKind::X509 && spec.settings.pq() != PqMode::Off;
     let key = match (spec.kind, spec.settings.jwt_key()) {
         (AuthorityKind::Jwt, JwtKey::Rs256) => AuthorityKey::generate_rsa()?,
         _ => AuthorityKey::generate(hybrid)?,
@@ -120,6 +122,23 @@ pub(super) fn create_authority(
         hybrid,
         ..Authority::default()
     };
+    complete_authority(spec, authority, key, entropy)
+}
+
+/// Adds the ML-DSA root if the settings require one. It is self-signed even if an upstream CA signed the authority,
+/// so that ML-DSA workloads keep their identities when an upstream is configured later.
+fn complete_authority(
+    spec: &NewAuthoritySpec<'_>,
+    mut authority: Authority,
+    mut key: AuthorityKey,
+    entropy: &dyn Entropy,
+) -> Result<NewAuthority, LifecycleError> {
+    if spec.kind == AuthorityKind::X509 && spec.settings.pq() == PqMode::Full {
+        key = key.with_post_quantum_key()?;
+        let (serial, validity) = (Serial::draw(entropy), authority_validity(&authority));
+        authority.post_quantum_certificate =
+            post_quantum_authority(spec.trust_domain, &key, serial, validity, &spec.subject())?;
+    }
     Ok(NewAuthority {
         authority,
         key: key.to_bytes()?,
@@ -139,7 +158,7 @@ pub(super) async fn create_intermediate_authority(
     host: &Host,
 ) -> Result<NewAuthority, UpstreamError> {
     let wanted = Validity::issued_at(spec.now, Duration::from_secs(spec.settings.ca_ttl_seconds));
-    let hybrid = spec.settings.pq() == PqMode::Hybrid;
+    let hybrid = spec.settings.pq() != PqMode::Off;
     let (trust_domain, subject) = (spec.trust_domain, spec.subject());
     let (key, chain) =
         upstream::certify_new_key(upstream, trust_domain, wanted, subject, hybrid, host).await?;
@@ -169,10 +188,8 @@ pub(super) async fn create_intermediate_authority(
         hybrid,
         ..Authority::default()
     };
-    let key = key.to_bytes();
-    let key =
-        key.map_err(|error| UpstreamError::caused_by(UpstreamCause::Configuration, &error))?;
-    Ok(NewAuthority { authority, key })
+    complete_authority(spec, authority, key, host.entropy.as_ref())
+        .map_err(|error| UpstreamError::caused_by(UpstreamCause::Configuration, &error))
 }
 
 fn kid(spki: &[u8]) -> String {
@@ -216,6 +233,11 @@ pub(super) fn prove_key_usable(
         let alternative = alternative.sign(&message)?;
         verify_signature(spki, &message, &alternative).map_err(|_| other())?;
     }
+    if !authority.post_quantum_certificate.is_empty() {
+        let root = CaCertificate::parse(&authority.post_quantum_certificate)?;
+        let signed = key.post_quantum().ok_or_else(other)?.sign(&message)?;
+        verify_signature(root.spki(), &message, &signed).map_err(|_| other())?;
+    }
     Ok(signature)
 }
 
@@ -251,6 +273,8 @@ mod tests {
             (AuthorityKind::X509, PqMode::Off),
             (AuthorityKind::X509, PqMode::Hybrid),
             (AuthorityKind::Jwt, PqMode::Hybrid),
+            (AuthorityKind::X509, PqMode::Full),
+            (AuthorityKind::Jwt, PqMode::Full),
         ] {
             let (one, other) = (made(kind, pq), made(kind, pq));
             assert_ne!(one.authority.id, other.authority.id);
@@ -299,6 +323,19 @@ mod tests {
         assert!(prove_key_usable(&made.authority, &other, 1).is_err());
         let end = Timestamp::from_unix_millis(made.authority.not_after_ms);
         assert_eq!(end.since(plan.now), Duration::from_secs(90 * 86_400));
+    }
+
+    #[test]
+    fn the_proof_covers_the_key_of_the_ml_dsa_root() {
+        let root = made(AuthorityKind::X509, PqMode::Full)
+            .authority
+            .post_quantum_certificate;
+        for pq in [PqMode::Hybrid, PqMode::Full] {
+            let mut other = made(AuthorityKind::X509, pq);
+            other.authority.post_quantum_certificate.clone_from(&root);
+            let key = AuthorityKey::from_bytes(&other.key).unwrap();
+            assert!(prove_key_usable(&other.authority, &key, 1).is_err());
+        }
     }
 
     #[test]

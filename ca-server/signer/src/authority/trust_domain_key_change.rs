@@ -10,7 +10,7 @@ use crate::vault::trust_domain_key::{
 };
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::svid::x509::certificate::Certificate;
-use mintmark_identity::svid::x509::peer_certificate::PeerName;
+use mintmark_identity::svid::x509::peer_certificate::{PeerName, peer_key_generation};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::raft::v1::{ReplaceTrustDomainKey, command};
 use mintmark_proto::mintmark::state::v1::{
@@ -74,7 +74,12 @@ impl TrustDomainKeyDraft {
             };
             Ok(PeerCertificate {
                 node_id: server.node_id,
-                certificate: key.certify_peer(&name, present.parts.tbs.spki, entropy)?,
+                certificate: key.certify_peer(
+                    &name,
+                    present.parts.tbs.spki,
+                    peer_key_generation(&present),
+                    entropy,
+                )?,
             })
         };
         let certificates: Result<Vec<_>, _> = self.servers.iter().map(certify).collect();

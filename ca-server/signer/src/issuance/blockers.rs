@@ -18,8 +18,8 @@ impl SvidIssuer {
         found.extend(self.commit_blocker());
         let (now, node_id) = (self.host.clock.now(), self.keyring.node_id());
         let (is_held, cluster_time, authorities) = self.consensus.read(|state| {
-            let active =
-                ROTATED_KINDS.map(|kind| StoredAuthority::in_state(state, kind, node_id, now));
+            let active = ROTATED_KINDS
+                .map(|kind| StoredAuthority::in_state(state, kind, false, node_id, now));
             (
                 state.issuance_hold().is_some(),
                 state.last_command_time(),

@@ -10,11 +10,13 @@ use mintmark_identity::jose::JwsAlgorithm;
 use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::{JwtClaims, JwtSigningInput, jwt_signing_input};
+use mintmark_identity::svid::x509::csr::AllowedKeyType;
 use mintmark_identity::svid::x509::{
     CaCertificate, LeafRequest, LeafSubject, PreparedTbs, Serial, VerifiedCsr, prepare_leaf,
 };
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::{Intent, intent};
+use mintmark_state::POST_QUANTUM_PROFILE_VERSION;
 
 use super::IssueError;
 use super::subject::{POD_SVID_TTL_MIN, ResolvedSubject};
@@ -69,6 +71,7 @@ impl PreparedX509 {
         authority: &CaCertificate,
         serial: Serial,
     ) -> Result<Self, IssueError> {
+        resolved.check_key(csr)?;
         // If this server's clock is slightly behind, the SVID could otherwise become valid before a newly created
         // authority does.
         let validity = resolved.validity.intersection(authority.validity());
@@ -97,7 +100,10 @@ impl PreparedX509 {
             spki_sha256: csr.spki_sha256().to_vec(),
             serial: serial.as_bytes().to_vec(),
             svid_hash: tbs.svid_hash().to_vec(),
-            profile_version: PROFILE_VERSION,
+            profile_version: match csr.key_type() {
+                AllowedKeyType::MlDsa65 => POST_QUANTUM_PROFILE_VERSION,
+                _ => PROFILE_VERSION,
+            },
             authority_id: issuing_authority.authority_id.clone(),
             not_before_ms: validity.not_before.unix_millis(),
             not_after_ms: validity.not_after.unix_millis(),

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use mintmark_governance::operator::OperatorId;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, KeyType, RegistrationEntry};
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::svid::x509::Serial;
+use mintmark_identity::svid::x509::{Serial, VerifiedCsr};
 use mintmark_identity::validity::{TtlPolicy, Validity};
 use mintmark_proto::mintmark::raft::v1::intent;
 use mintmark_proto::mintmark::state::v1::Settings;
@@ -120,6 +120,9 @@ pub(super) struct ResolvedSubject {
     pub include_jti: bool,
     /// `hint` of the entry.
     pub hint: String,
+    /// `None` if the subject has no entry.
+    pub key_type: Option<KeyType>,
+    pub require_post_quantum: bool,
 }
 
 impl SvidSubject {
@@ -217,6 +220,19 @@ impl SvidSubject {
 }
 
 impl ResolvedSubject {
+    /// Checks the CSR against the entry. `apply()` rejects the intent if the entry changes afterwards.
+    pub(super) fn check_key(&self, csr: &VerifiedCsr) -> Result<(), IssueError> {
+        if self.require_post_quantum && matches!(self.subject, intent::Subject::Pod(_)) {
+            return Err(IssueError::RequirementNotEnforceable);
+        }
+        match self.key_type {
+            Some(key_type) if !key_type.accepts(csr.key_type()) => {
+                Err(IssueError::WrongKeyType(key_type))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn of_agent(id: &SpiffeId, presented_serial: Option<Serial>, validity: Validity) -> Self {
         let presented_serial = presented_serial.map(|serial| serial.as_bytes().to_vec());
         let subject = intent::AgentSubject {
@@ -265,6 +281,8 @@ impl ResolvedSubject {
             dns_names: entry.dns_names.clone(),
             include_jti: true,
             hint: entry.hint.clone(),
+            key_type: Some(entry.key_type),
+            require_post_quantum: entry.require_post_quantum,
             ..Self::new(entry.spiffe_id.clone(), validity, subject)
         }
     }
@@ -363,6 +381,8 @@ impl ResolvedSubject {
             on_behalf_of: None,
             include_jti: false,
             hint: String::new(),
+            key_type: None,
+            require_post_quantum: false,
         }
     }
 }

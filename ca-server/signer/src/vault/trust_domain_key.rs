@@ -122,6 +122,7 @@ impl TrustDomainKey {
         &self,
         name: &PeerName,
         public_key_spki: &[u8],
+        generation: u32,
         entropy: &dyn Entropy,
     ) -> Result<Vec<u8>, TrustDomainKeyError> {
         // Older trust-domain keys have a certificate that expires, and a peer certificate must not outlive it.
@@ -129,7 +130,7 @@ impl TrustDomainKey {
         prepare_peer_certificate(
             name,
             public_key_spki,
-            Serial::draw(entropy),
+            Serial::draw_for_peer(generation, entropy),
             validity,
             &self.authority,
         )

@@ -83,6 +83,7 @@ mod tests {
                 node_id,
             },
             public_key_spki: vec![7],
+            generation: 0,
             validity: Validity {
                 not_before: at(100),
                 not_after: at(200),

@@ -68,11 +68,11 @@ fn every_fault_is_reported_together() {
         "keys_dir",
         "listen.http",
         "ttl.ca",
-        "settings.pq",
         "join.address",
         "join",
         "join.pin",
         "name",
+        "settings.pq",
         "log.format",
     ];
     assert_eq!(keys_of(&raw), expected);

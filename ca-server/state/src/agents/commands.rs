@@ -14,7 +14,8 @@ use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{
-    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_RELEASE_0_3, FORMAT_TOKENLESS_JOINS,
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3,
+    FORMAT_TOKENLESS_JOINS,
 };
 
 pub(super) fn attestation_format(body: &AttestNode) -> u32 {
@@ -141,6 +142,9 @@ impl ReplicatedCommand for AcknowledgeBundle {
 }
 
 fn acknowledgement_format(item: &Acknowledgement) -> u32 {
+    if item.post_quantum {
+        return FORMAT_POST_QUANTUM;
+    }
     if !item.host.is_empty() {
         FORMAT_RELEASE_0_3
     } else if item.replaced_sequence != 0 || !item.configured_pin.is_empty() {

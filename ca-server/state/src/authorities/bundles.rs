@@ -10,7 +10,8 @@ use std::time::Duration;
 use mintmark_identity::bundle::{Bundle, BundleCertificate, DEFAULT_REFRESH_PERIOD, JwtAuthority};
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Settings};
+use mintmark_proto::convert::bundle::post_quantum_root;
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, PqMode, Settings};
 
 use crate::State;
 use crate::authorities::{Authorities, is_in_bundle};
@@ -61,6 +62,7 @@ impl TrustDomainBundle {
                     };
                     let anchor = anchor.filter(is_new);
                     bundle.x509.extend(anchor);
+                    bundle.post_quantum.extend(post_quantum_root(authority));
                 }
                 AuthorityKind::Jwt => bundle.jwt.extend(JwtAuthority::try_from(authority).ok()),
                 AuthorityKind::Wit => bundle.wit.extend(JwtAuthority::try_from(authority).ok()),
@@ -71,7 +73,9 @@ impl TrustDomainBundle {
         bundle.refresh_hint = Some(refresh_hint(settings));
         let trust = ClusterAuthorities::new(Arc::new(bundle), certificates(members));
         Self {
-            trust: Arc::new(trust),
+            trust: Arc::new(
+                trust.with_post_quantum(has_post_quantum_channels(authorities, settings)),
+            ),
             change_count: bundle_change_count,
         }
     }
@@ -87,7 +91,16 @@ fn certificates<'a>(
 ) -> impl Iterator<Item = &'a [u8]> {
     let signers = authorities.into_iter();
     let signers = signers.filter(|authority| authority.kind() == AuthorityKind::X509);
-    signers.map(|authority| authority.certificate.as_slice())
+    let all = signers.flat_map(|one| [&one.certificate[..], &one.post_quantum_certificate]);
+    all.filter(|certificate| !certificate.is_empty())
+}
+
+/// Whether clients must require ML-DSA from servers. A gap between two active authorities does not lift the requirement.
+fn has_post_quantum_channels(authorities: &Authorities, settings: &Settings) -> bool {
+    let has_root = |one: &Authority| is_in_bundle(one) && !one.post_quantum_certificate.is_empty();
+    let active = authorities.active(AuthorityKind::X509);
+    settings.pq() == PqMode::Full
+        && active.map_or_else(|| authorities.iter().any(has_root), has_root)
 }
 
 /// Returns a tenth of the CA's TTL, clamped to between one second and five minutes.
@@ -135,6 +148,11 @@ impl State {
         let trusted: Vec<_> = known.chain(vouched_authorities).collect();
         let anchors = trusted.iter().map(|one| BundleCertificate::try_from(*one));
         bundle.x509 = anchors.filter_map(Result::ok).collect();
+        bundle.post_quantum = trusted
+            .iter()
+            .copied()
+            .filter_map(post_quantum_root)
+            .collect();
         Some(ClusterAuthorities::new(
             Arc::new(bundle),
             certificates(trusted),

@@ -36,6 +36,7 @@ fn public_part(authority: &Authority) -> Authority {
         certificate: authority.certificate.clone(),
         public_key_spki: authority.public_key_spki.clone(),
         hybrid: authority.hybrid,
+        post_quantum_certificate: authority.post_quantum_certificate.clone(),
         upstream_chain: authority.upstream_chain.clone(),
         ..Authority::default()
     }

@@ -66,7 +66,7 @@ impl State {
                  are safe, import with `--allow-exposed-key`",
             ));
         }
-        if self.require_settings()?.pq() == PqMode::Hybrid {
+        if self.require_settings()?.pq() != PqMode::Off {
             return Err(CommandRefusal::other_kind_of_key());
         }
         let latest_begin = now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX).unix_millis();

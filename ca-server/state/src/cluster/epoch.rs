@@ -28,7 +28,7 @@ use crate::core::apply_context::{
     ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject, parse_sha256,
 };
 use crate::core::event::Event;
-use crate::core::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3};
+use crate::core::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use crate::issuance::{SERIAL_LENGTH, UnexpiredSerials};
 
@@ -37,6 +37,9 @@ pub const EPOCH_DENIED_AGENTS_MAX: usize = 10_000;
 
 /// Maximum number of recipients of an encrypted backup.
 pub const BACKUP_RECIPIENTS_MAX: usize = 32;
+
+/// Starts the fingerprint by which a post-quantum recipient is recorded. The key itself has 1,959 characters.
+pub const BACKUP_FINGERPRINT_PREFIX: &str = "pq-sha256:";
 
 /// Maximum number of former servers that the state records.
 const FORMER_SERVERS_MAX: usize = 32;
@@ -50,6 +53,7 @@ pub(crate) struct EpochHistory {
     hold: Option<Hold>,
     rebirth: Option<Rebirth>,
     backed_up_at_ms: i64,
+    backup_post_quantum: Option<bool>,
 }
 
 impl EpochHistory {
@@ -58,6 +62,7 @@ impl EpochHistory {
             hold: snapshot.hold.clone(),
             rebirth: snapshot.rebirth.clone(),
             backed_up_at_ms: snapshot.backed_up_at_ms,
+            backup_post_quantum: snapshot.backup_post_quantum,
         }
     }
 
@@ -65,6 +70,7 @@ impl EpochHistory {
         snapshot.hold = self.hold.clone();
         snapshot.rebirth = self.rebirth.clone();
         snapshot.backed_up_at_ms = self.backed_up_at_ms;
+        snapshot.backup_post_quantum = self.backup_post_quantum;
     }
 
     /// Fails if issuance is on hold pending an operator's confirmation of a restore.
@@ -452,6 +458,12 @@ impl State {
         }
         if body.is_complete {
             self.epochs.backed_up_at_ms = context.now.unix_millis();
+            self.epochs.backup_post_quantum =
+                (self.format_version() >= FORMAT_POST_QUANTUM).then(|| {
+                    texts
+                        .iter()
+                        .all(|text| text.starts_with(BACKUP_FINGERPRINT_PREFIX))
+                });
             return Ok(CommandResult::default());
         }
         for recipient in texts {
@@ -481,6 +493,12 @@ impl State {
     pub fn last_backup_time(&self) -> Option<Timestamp> {
         let at = self.epochs.backed_up_at_ms;
         (at != 0).then(|| Timestamp::from_unix_millis(at))
+    }
+
+    /// Whether the last backup had post-quantum recipients, or `None` if that was not recorded.
+    #[must_use]
+    pub fn is_last_backup_post_quantum(&self) -> Option<bool> {
+        self.epochs.backup_post_quantum
     }
 
     /// Returns the node ID for the first server of an epoch.

@@ -5,6 +5,7 @@
 //! - The record of a removed server is kept until it has left the Raft group, because that change may need its vote.
 
 mod commands;
+pub(crate) mod peer_keys;
 
 use std::collections::BTreeMap;
 
@@ -197,6 +198,7 @@ impl State {
                 .is_some_and(|token| token.non_voter),
         };
         server.kek_migration = known.and_then(|known| known.kek_migration);
+        server.peer_key_renewal = known.and_then(|known| known.peer_key_renewal.clone());
         let reason = role_reason(server.non_voter);
         let (id, admitted_at_ms, action) = match known {
             Some(known) => {

@@ -216,6 +216,7 @@ impl State {
         }
         let ttls = check_settings(&settings)?;
         self.storage.check_settings(&settings)?;
+        self.check_post_quantum_mode(&settings)?;
         if keeps_for_a_time(&settings) {
             self.check_format(FORMAT_AUDIT_ERASURE)?;
         }
@@ -267,11 +268,12 @@ impl State {
         }
     }
 
-    /// Predicts whether a change of identity provider or audit storage would be rejected. Servers call this before
+    /// Predicts whether a change of provider, audit storage or `pq` would be rejected. Servers call this before
     /// proposing the change or requesting approval for it, regardless of the cluster format.
     #[must_use]
     pub fn precheck_settings(&self, actor: &Actor, new: &Settings) -> CommandResult {
         let refused = self.storage.check_settings(new).err();
+        let refused = refused.or_else(|| self.check_post_quantum_mode(new).err());
         let refused = refused.or_else(|| self.check_emergencies_confirmed(actor, new).err());
         let mut result = refused
             .map(CommandRefusal::into_command_result)

@@ -271,6 +271,7 @@ commands! {
     InitializeCluster, ChangeSettings,
     PutTokenIssuer, RemoveTokenIssuer, ExchangeToken,
     ReplaceTrustDomainKey, ConfirmTrustDomainKey,
+    RenewPeerKey, RetirePeerKey,
     WrapDataKey, PutVaultRecord,
     ChangeWitnesses, RecordCosignatures,
 }

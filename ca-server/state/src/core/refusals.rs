@@ -488,6 +488,18 @@ refusals! {
          admin to create the entry";
     449 Limit cluster_has_too_many_entries(name)
         "Kubernetes cluster {name} has used its share of the capacity for entries; delete some of its pods or resources";
+    // Key types.
+    470 Conflict no_post_quantum_authority(id)
+        "{id} cannot have key type ml-dsa-65 until an ML-DSA authority is active; run `mintmark cluster settings --pq full`, \
+         then wait until `mintmark authority list` shows the new authority as active";
+    471 Invalid node_name_with_key_type(id)
+        "{id} names a node, and its entries do not inherit a key type; set it on each entry under the node";
+    480 Conflict upstream_is_classical()
+        "--pq full needs an ML-DSA root, which the cluster's upstream CA cannot provide; set `upstream.none` on every \
+         server and wait for a self-signed authority to become active, or keep the current mode";
+    481 Conflict entries_need_post_quantum(count, first)
+        "--pq full is needed by entries with key type ml-dsa-65 ({count} in total, including {first}); list them with \
+         `mintmark entry list -o yaml`, and change their key type first";
 
     // Revocation of join tokens.
     360 NotFound no_join_token(id) "join token {id} does not exist or has expired";

@@ -13,7 +13,7 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::FORMAT_FIRST;
+use crate::core::format::{FORMAT_FIRST, FORMAT_POST_QUANTUM};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateEntries {
@@ -21,7 +21,7 @@ impl ReplicatedCommand for CreateEntries {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_FIRST,
+            min_format: entries_format(self.entries.iter()),
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::RegisterTemporarily),
             review: Review::Required(self),
@@ -54,7 +54,7 @@ impl ReplicatedCommand for UpdateEntries {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_FIRST,
+            min_format: entries_format(updated_entries(self)),
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Register),
             review: Review::Required(self),
@@ -107,4 +107,12 @@ impl ReplicatedCommand for DeleteEntries {
 
 fn updated_entries(command: &UpdateEntries) -> impl Iterator<Item = &Entry> {
     command.updates.iter().filter_map(|one| one.entry.as_ref())
+}
+
+/// Returns the earliest format that supports all the fields set in these entries.
+pub(crate) fn entries_format<'a>(mut entries: impl Iterator<Item = &'a Entry>) -> u32 {
+    match entries.any(|entry| !entry.key_type.is_empty() || entry.require_post_quantum) {
+        true => FORMAT_POST_QUANTUM,
+        false => FORMAT_FIRST,
+    }
 }

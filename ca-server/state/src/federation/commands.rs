@@ -1,7 +1,9 @@
 //! Descriptions of the commands that manage federated trust domains.
 
 use mintmark_governance::role::Permission;
+use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
     Actor, PutFederation, RecordBundleFetch, RecordBundlePoll, RemoveFederation,
@@ -15,7 +17,7 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
+use crate::core::format::{FORMAT_GUARDS, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for PutFederation {
@@ -23,7 +25,7 @@ impl ReplicatedCommand for PutFederation {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_RELEASE_0_3,
+            min_format: bundle_format(&self.trust_domain, &self.bundle),
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
             review: Review::Required(self),
@@ -108,7 +110,7 @@ impl ReplicatedCommand for RecordBundleFetch {
             false => FORMAT_GUARDS,
         };
         Rules {
-            min_format,
+            min_format: min_format.max(bundle_format(&self.trust_domain, &self.bundle)),
             senders: vec![Sender::Server],
             permission: Needs::NoRole,
             review: Review::Exempt,
@@ -136,5 +138,14 @@ impl ReplicatedCommand for RecordBundlePoll {
 
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
         leaf_with_subject(context, "federation.poll", String::new())
+    }
+}
+
+/// Returns the earliest format for a bundle document. Older servers would leave its ML-DSA roots out of the audit event.
+fn bundle_format(trust_domain: &str, document: &[u8]) -> u32 {
+    let domain = TrustDomain::parse(trust_domain).ok();
+    match domain.and_then(|domain| Bundle::from_document(&domain, document).ok()) {
+        Some((bundle, _)) if !bundle.post_quantum.is_empty() => FORMAT_POST_QUANTUM,
+        _ => FORMAT_RELEASE_0_3,
     }
 }

@@ -31,7 +31,7 @@ fn key_hash(kind: &[u8], authority: &JwtAuthority) -> Vec<u8> {
 /// Returns the hashes of the first authorities in the bundle. X.509 authorities come first, because they are needed to
 /// authenticate the endpoint, from which the remaining authorities can be refetched.
 pub(crate) fn authority_hashes(bundle: &Bundle) -> Vec<Vec<u8>> {
-    let x509 = bundle.x509.iter().map(certificate_hash);
+    let x509 = bundle.all_x509_authorities().map(certificate_hash);
     let jwt = bundle.jwt.iter().map(|one| key_hash(b"jwt", one));
     let wit = bundle.wit.iter().map(|one| key_hash(b"wit", one));
     x509.chain(jwt).chain(wit).take(HASHES_MAX).collect()
@@ -43,6 +43,8 @@ pub fn with_authorities_among(bundle: &Bundle, hashes: &[Vec<u8>]) -> Bundle {
     let mut kept = bundle.clone();
     let is_listed = |hash: Vec<u8>| hashes.contains(&hash);
     kept.x509.retain(|one| is_listed(certificate_hash(one)));
+    kept.post_quantum
+        .retain(|one| is_listed(certificate_hash(one)));
     kept.jwt.retain(|one| is_listed(key_hash(b"jwt", one)));
     kept.wit.retain(|one| is_listed(key_hash(b"wit", one)));
     kept

@@ -6,8 +6,8 @@ use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    CreateEntries, DeleteEntries, EvictAgent, ItemResult, PruneExpired, Refusal, UpdateEntries,
-    update_entries::Update,
+    CreateEntries, DeleteEntries, EvictAgent, ItemResult, PruneExpired, RaiseFormat, Refusal,
+    UpdateEntries, update_entries::Update,
 };
 use mintmark_proto::mintmark::state::v1::Entry;
 use mintmark_queries::explain::{explain_selectors, explain_spiffe_id};
@@ -817,4 +817,39 @@ fn a_banned_agent_serves_nothing() {
         entry,
         cluster.timestamp()
     ));
+}
+
+#[test]
+fn a_key_type_needs_format_8_and_ml_dsa_needs_its_authority() {
+    let with = |key_type: &str| Entry {
+        key_type: key_type.to_owned(),
+        ..web()
+    };
+    let create = Body::CreateEntries(CreateEntries {
+        entries: vec![with("rsa-2048")],
+    });
+    let mut cluster = TestCluster::with_authorities();
+    let raise = |format| Body::RaiseFormat(RaiseFormat { format });
+    cluster.accept(server_actor(1), raise(7));
+    assert_eq!(
+        cluster
+            .apply(local_actor(), create.clone())
+            .result
+            .refusal(),
+        Refusal::Format
+    );
+    cluster.accept(server_actor(1), raise(8));
+    let event = last_leaf(&cluster.accept(local_actor(), create));
+    assert_eq!(
+        mintmark_state::changes::entry_after(&event),
+        Some(with("rsa-2048"))
+    );
+    let refused = update(&mut cluster, with("ml-dsa-65"), 0);
+    assert!(refused.detail.contains("--pq full"), "{refused:?}");
+    let alias = Entry {
+        selectors: selectors(&[&format!("spiffe_id:{}", web().parent_id)]),
+        ..with("ec-p384")
+    };
+    let refused = update(&mut cluster, alias, 0);
+    assert!(refused.detail.contains("names a node"), "{refused:?}");
 }

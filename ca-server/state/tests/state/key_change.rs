@@ -3,12 +3,13 @@
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
     AcknowledgeBundle, AdmitServer, ConfirmTrustDomainKey, ForgetServer, RaiseFormat, Refusal,
-    RemoveServer, ReplaceTrustDomainKey, acknowledge_bundle::Acknowledgement,
+    RemoveServer, RenewPeerKey, ReplaceTrustDomainKey, RetirePeerKey,
+    acknowledge_bundle::Acknowledgement,
 };
 use mintmark_proto::mintmark::state::v1::{PeerCertificate, Server, TrustDomainKey};
 use mintmark_queries::rotation::{RotationStep, due_steps};
 use mintmark_state::testing::*;
-use mintmark_state::{FORMAT_AUTHORITY_REPLACEMENT, State};
+use mintmark_state::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_POST_QUANTUM, PeerKeyStep, State};
 
 /// Three servers with certificates, the third about to be removed.
 fn three() -> TestCluster {
@@ -295,4 +296,63 @@ fn a_repeated_compromise_is_only_audited_from_format_8() {
         assert_eq!(leaf.action, "server.compromise");
         assert_eq!(leaf.reason.is_empty(), is_new);
     }
+}
+
+fn renew(cluster: &TestCluster, generation: u8) -> RenewPeerKey {
+    RenewPeerKey {
+        generation: generation.into(),
+        spki_sha256: vec![generation; 32],
+        certificate: vec![7, generation],
+        post_quantum: false,
+        trust_domain_key_pin: cluster
+            .state
+            .trust_domain_key()
+            .unwrap()
+            .spki_sha256
+            .clone(),
+    }
+}
+
+fn allow_renewals(mut cluster: TestCluster) -> TestCluster {
+    let format = FORMAT_POST_QUANTUM;
+    cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    cluster
+}
+
+#[test]
+fn delayed_commands_never_drop_a_peer_key_that_is_in_use() {
+    let mut cluster = allow_renewals(three());
+    let retire = |generation| Body::RetirePeerKey(RetirePeerKey { generation });
+    let [first, second] = [1, 2].map(|generation| Body::RenewPeerKey(renew(&cluster, generation)));
+    cluster.accept(server_actor(2), first.clone());
+    cluster.refuse(server_actor(2), second.clone(), Refusal::Stale);
+    cluster.accept(server_actor(2), retire(1));
+    cluster.refuse(server_actor(2), first, Refusal::Stale);
+    cluster.accept(server_actor(2), second);
+    cluster.accept(server_actor(2), retire(1));
+    cluster.accept(server_actor(1), retire(2));
+    assert_eq!(cluster.state.peer_key_step(2), Some(PeerKeyStep::Retire(2)));
+
+    let outdated = Body::AdmitServer(AdmitServer {
+        server: cluster.state.server(2).cloned(),
+        ..AdmitServer::default()
+    });
+    cluster.accept(server_actor(2), retire(2));
+    cluster.accept(server_actor(2), outdated);
+    assert_eq!(cluster.state.peer_key_step(2), None);
+    assert_eq!(certificate(&cluster, 2), [7, 2]);
+}
+
+#[test]
+fn a_peer_key_is_renewed_only_under_a_settled_trust_domain_key() {
+    let mut cluster = allow_renewals(changing());
+    let early = Body::RenewPeerKey(renew(&cluster, 1));
+    for (node_id, switched) in [(1, false), (2, false), (1, true), (2, true)] {
+        let body = Body::RenewPeerKey(renew(&cluster, 1));
+        cluster.refuse(server_actor(2), body, Refusal::Stale);
+        cluster.accept(server_actor(node_id), confirm(node_id, switched));
+    }
+    cluster.refuse(server_actor(2), early, Refusal::Stale);
+    let body = Body::RenewPeerKey(renew(&cluster, 1));
+    cluster.accept(server_actor(2), body);
 }

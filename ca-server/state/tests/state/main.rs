@@ -42,6 +42,7 @@ mod model;
 mod partners;
 mod pods;
 mod policies;
+mod post_quantum;
 mod privilege;
 mod replacement;
 mod retries;

@@ -26,7 +26,8 @@ fn all_faults(delay: Duration, victim: Victim) -> [ArchiveFault; 6] {
 /// Adds a bucket, and omits the features that only cost time here. Twelve consecutive seeds combine each final outage
 /// with each kind of bucket.
 pub(super) fn extend_shape(shape: &mut RunParameters) {
-    let Some(number) = shape.seed.checked_sub(FIRST_ARCHIVE_SEED) else {
+    let number = shape.seed.checked_sub(FIRST_ARCHIVE_SEED);
+    let Some(number) = number.filter(|_| !shape.post_quantum) else {
         return;
     };
     shape.archive = Some(match number / 6 % 2 {

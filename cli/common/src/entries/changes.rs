@@ -353,6 +353,11 @@ impl EntryDocument {
             ("dns_names", self.dns_names.join(" ")),
             ("hint", self.hint.clone()),
             ("expires_at", expires_at.to_string()),
+            ("key_type", self.key_type_name().to_owned()),
+            (
+                "require_post_quantum",
+                self.require_post_quantum.to_string(),
+            ),
             ("admin", self.admin.to_string()),
             ("downstream", self.downstream.to_string()),
             ("store_svid", self.store_svid.to_string()),

@@ -14,6 +14,7 @@ use crate::record;
 use crate::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::KeyType;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::spire::types;
 use serde::{Deserialize, Serialize};
@@ -77,6 +78,21 @@ pub struct EntryDocument {
     /// Whether JWT-SVIDs carry a `jti` claim.
     #[serde(default, deserialize_with = "null_as_default")]
     pub jwt_svid_include_jti: bool,
+    /// Key type of the X.509-SVID, or empty for the default. This field and the next are omitted by default, because
+    /// older releases reject files that contain them.
+    #[serde(
+        default,
+        skip_serializing_if = "String::is_empty",
+        deserialize_with = "field_formats::deserialize_key_type"
+    )]
+    pub key_type: String,
+    /// Whether the workload receives only ML-DSA roots.
+    #[serde(
+        default,
+        skip_serializing_if = "std::ops::Not::not",
+        deserialize_with = "null_as_default"
+    )]
+    pub require_post_quantum: bool,
     /// Revision number, which increases with each change and starts higher than the revision of any deleted entry. If a
     /// file specifies a revision, applying it cannot overwrite a later change.
     #[serde(default, deserialize_with = "field_formats::deserialize_number")]
@@ -137,6 +153,9 @@ impl EntryDocument {
             dns_names: self.dns_names.clone(),
             store_svid: self.store_svid,
             hint: self.hint.clone(),
+            // A dry run has no mask, and would leave the key type unchanged if this were empty.
+            key_type: self.key_type_name().to_owned(),
+            require_post_quantum: self.require_post_quantum,
             additional_attributes: Some(types::entry::AdditionalAttributes {
                 disable_x509_svid_prefetch: self.disable_x509_svid_prefetch
                     || more.disable_x509_svid_prefetch,
@@ -181,7 +200,19 @@ impl EntryDocument {
             created_at: entry.created_at,
             disable_x509_svid_prefetch: attributes.disable_x509_svid_prefetch,
             jwt_svid_include_jti: attributes.jwt_svid_include_jti,
+            key_type: KeyType::from_field(&entry.key_type)
+                .map_or(entry.key_type.as_str(), |known| known.as_field())
+                .to_owned(),
+            require_post_quantum: entry.require_post_quantum,
             additional_attributes: None,
+        }
+    }
+
+    /// Returns the key type, including the default.
+    pub fn key_type_name(&self) -> &str {
+        match self.key_type.as_str() {
+            "" => KeyType::default().as_str(),
+            name => name,
         }
     }
 
@@ -209,8 +240,11 @@ impl EntryDocument {
             _: format!("{}, increases with each change", self.revision) => label("revision");
             _: ttl(self.x509_svid_ttl) => wide("X509 TTL"), label("x509 ttl");
             _: ttl(self.jwt_svid_ttl) => wide("JWT TTL"), label("jwt ttl");
+            _: self.key_type => optional_label("key type");
+            _: yes(self.require_post_quantum) => optional_label("require post-quantum");
             _: self.revision => wide("REVISION");
             _: Timestamp::from_unix_secs(self.created_at) => wide("CREATED"), label("created");
+            _: self.key_type_name() => wide("KEY TYPE");
             _: expires.map(Timestamp::from_unix_secs) => optional_label("expires");
             _: self.dns_names => optional_label("dns names");
             _: self.federates_with => optional_label("federates with");

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::time_format::{SECONDS_MAX, parse_unix_time};
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::KeyType;
 use mintmark_runtime::config::DurationText;
 use serde::de::{Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,15 @@ pub fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>
     deserializer: D,
 ) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
+
+/// Parses a key type. Returns an empty string for the default.
+pub fn deserialize_key_type<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<String, D::Error> {
+    let text: String = null_as_default(deserializer)?;
+    let key_type = KeyType::from_field(&text).map_err(D::Error::custom)?;
+    Ok(key_type.as_field().to_owned())
 }
 
 #[derive(Deserialize)]

@@ -6,7 +6,7 @@
 use std::iter::zip;
 
 /// The top-level fields of an entry, excluding the fields in SPIRE's nested object.
-const FIELDS: [&str; 20] = [
+const FIELDS: [&str; 22] = [
     "id",
     "entry_id",
     "spiffe_id",
@@ -23,6 +23,8 @@ const FIELDS: [&str; 20] = [
     "dns_name",
     "hint",
     "store_svid",
+    "key_type",
+    "require_post_quantum",
     "expires_at",
     "entry_expiry",
     "revision",

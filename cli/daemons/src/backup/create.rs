@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use mintmark_backup::age::AgeRecipient;
+use mintmark_backup::age::{AgeKeyError, AgeRecipient, check_not_mixed};
 use mintmark_backup::file::NewBackupFile;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
@@ -14,18 +14,41 @@ use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_state::FORMAT_POST_QUANTUM;
 
-/// Catches a mistyped key before contacting the server.
-fn check_recipient(text: &str) -> Result<(), Failure> {
-    let key: Result<AgeRecipient, _> = text.parse();
-    key.map(drop).map_err(|error| {
-        Failure::new(
-            "MM-3556",
-            Exit::Usage,
-            format!("{text:?} is not a valid age recipient"),
-        )
-        .with_cause(&error)
-    })
+/// Catches mistyped and mixed keys before contacting the server.
+fn parse_recipients(texts: &[String]) -> Result<Vec<AgeRecipient>, Failure> {
+    let invalid = |what: String, error: AgeKeyError| {
+        Failure::new("MM-3556", Exit::Usage, what).with_cause(&error)
+    };
+    let parse = |text: &String| {
+        // The text may be very long, or a secret key.
+        let start: String = text.chars().take(18).collect();
+        let rest = if start == *text { "" } else { "…" };
+        let what = format!("{start:?}{rest} is not a valid age recipient");
+        text.parse().map_err(|error| invalid(what, error))
+    };
+    let keys: Vec<AgeRecipient> = texts.iter().map(parse).collect::<Result<_, _>>()?;
+    check_not_mixed(&keys)
+        .map_err(|error| invalid("cannot combine these recipients".to_owned(), error))?;
+    Ok(keys)
+}
+
+/// An older server would report a post-quantum key as mistyped.
+fn check_server_supports(keys: &[AgeRecipient], status: &wire::Status) -> Result<(), Failure> {
+    let is_older = |one: &wire::Member| {
+        one.node_id == status.node_id && (1..FORMAT_POST_QUANTUM).contains(&one.understood_format)
+    };
+    if keys.iter().any(AgeRecipient::is_post_quantum) && status.members.iter().any(is_older) {
+        let what = format!(
+            "the server runs release {}, which does not support post-quantum backup keys",
+            status.version
+        );
+        return Err(Failure::new("MM-3556", Exit::Usage, what).with_next_step(
+            "until it is upgraded, use a key from `mintmark backup keygen FILE --classical`",
+        ));
+    }
+    Ok(())
 }
 
 pub fn create<'a>(
@@ -34,9 +57,7 @@ pub fn create<'a>(
     context: &'a Context,
 ) -> LocalBoxFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
-        recipients
-            .iter()
-            .try_for_each(|text| check_recipient(text))?;
+        let keys = parse_recipients(recipients)?;
         let unwritable = |error: &io::Error| {
             let what = format!("cannot write {}", file.display());
             let failure = Failure::new("MM-3416", Exit::Failure, what).with_cause(error);
@@ -52,6 +73,7 @@ pub fn create<'a>(
         let mut client = ClusterClient::new(context.args.connect_server(&context.host).await?);
         let status = client.get_status(wire::GetStatusRequest {});
         let status = send_request("get the status", status).await?;
+        check_server_supports(&keys, &status)?;
         let asked = wire::CreateBackupRequest {
             recipients: recipients.to_vec(),
         };

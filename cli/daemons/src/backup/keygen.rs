@@ -14,6 +14,7 @@ use super::passphrase::NewPassphraseArgs;
 
 pub fn keygen(
     file: &Path,
+    is_classical: bool,
     passphrase: &NewPassphraseArgs,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -26,7 +27,11 @@ pub fn keygen(
     let failed = |error: &dyn std::error::Error| {
         Failure::new("MM-3000", Exit::Failure, "cannot generate a key").with_cause(error)
     };
-    let identity = AgeIdentity::generate(&*context.host.entropy).map_err(|error| failed(&error))?;
+    let identity = match is_classical {
+        true => AgeIdentity::generate_classical(&*context.host.entropy),
+        false => AgeIdentity::generate(&*context.host.entropy),
+    };
+    let identity = identity.map_err(|error| failed(&error))?;
     let recipient = identity.recipient().to_string();
     let text = format!(
         "# public key: {recipient}\n{}\n",
@@ -48,6 +53,12 @@ pub fn keygen(
         "store it with the `join pin` from `mintmark cluster status`: `--pin` then proves that a backup belongs \
          to your cluster",
     );
+    if !is_classical {
+        let fingerprint = identity.recipient().fingerprint();
+        print_note(&format!(
+            "audit events and approval requests identify this key as {fingerprint}"
+        ));
+    }
     let key = record! { "recipient": recipient => label("recipient") };
     context.output.print_record(&key)
 }

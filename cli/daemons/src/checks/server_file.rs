@@ -37,6 +37,7 @@ pub fn check_server_config(config: &Config, path: &Path, disk: &dyn Disk) -> Vec
     findings.extend(audit_sinks(config, disk));
     findings.extend(sink_folders(config, disk));
     findings.extend(backup_folder(config, path, disk));
+    findings.extend(backup_key(config));
     let named = findings.into_iter().map(|one| one.about(&config.name));
     named.collect()
 }
@@ -311,6 +312,14 @@ fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
             ))
     };
     missing.map(finding).collect()
+}
+
+fn backup_key(config: &Config) -> Option<Finding> {
+    let mut recipients = config.backup.as_ref()?.recipients.iter();
+    let is_classical = recipients.any(|one| !one.is_post_quantum());
+    is_classical.then(|| {
+        Finding::classical_backup_key("`backup.recipients` lists a classical (X25519) key")
+    })
 }
 
 /// Checks that the backup directory is writable. The server runs even if it is not.

@@ -1,4 +1,4 @@
-//! Checks for disconnected agents and for nodes that share a name.
+//! Checks for disconnected agents, nodes that share a name, and classical agents under `--pq full`.
 //!
 //! At most 10,000 agents are examined. Queries are slower while a server is down, so in that case the scan stops once
 //! it has found a few missing agents to report. The check never recommends evicting an agent that is merely offline.
@@ -16,6 +16,7 @@ use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, Status};
+use mintmark_proto::mintmark::state::v1::PqMode;
 use mintmark_proto::spire::agent::ListAgentsRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::types::AgentMask;
@@ -70,6 +71,11 @@ pub async fn findings(
         (!is_complete && !is_slow && all > 0)
             .then(|| Finding::new("agent-names", Severity::Info, what))
     });
+    let is_full = status
+        .settings
+        .as_ref()
+        .is_some_and(|settings| settings.pq() == PqMode::Full);
+    let classical = is_full.then(|| classical_agents(&agents)).flatten();
     let missing: Vec<AgentSight> = agents.into_iter().filter(is_missing).collect();
     let connected = match !is_complete && all > there && missing.is_empty() {
         true => {
@@ -83,11 +89,29 @@ pub async fn findings(
         true => super::limits::qualify_agents_finding(status, connected),
         false => without_quorum(connected),
     };
-    [connected].into_iter().chain(shared_names).collect()
+    [connected]
+        .into_iter()
+        .chain(shared_names)
+        .chain(classical)
+        .collect()
+}
+
+fn classical_agents(agents: &[AgentSight]) -> Option<Finding> {
+    let classical = agents.iter().filter(|agent| !agent.post_quantum);
+    let classical = Vec::from_iter(classical.map(described));
+    (!classical.is_empty()).then(|| {
+        let what = format!("agents authenticate with classical keys: {}", summarize(&classical, ", "));
+        Finding::new("classical-agents", Severity::Info, what)
+            .with_reason(
+                "SPIRE's agents, agents of release 0.4 or older, and agents with a broker socket do not use ML-DSA; \
+                 other connected agents switch about a minute after an ML-DSA authority becomes active, or sooner",
+            )
+            .fix("upgrade the older agents; `mintmark agent list -o wide` shows which agents are post-quantum")
+    })
 }
 
 /// Fetches agent presence page by page, until `is_enough` returns true. Also returns whether all agents were examined.
-async fn fetch_agents(
+pub async fn fetch_agents(
     channel: &Channel,
     is_enough: impl Fn(&[AgentSight]) -> bool,
 ) -> (Vec<AgentSight>, bool) {

@@ -21,11 +21,31 @@ pub fn authority_findings(
     status: &Status,
     now: Timestamp,
 ) -> Vec<Finding> {
-    vec![
+    let mut findings = vec![
         rotation(authority_list, now),
         tainted(authority_list, status),
         development(authority_list, status),
-    ]
+    ];
+    findings.extend(self_signed_ml_dsa_root(authority_list));
+    findings
+}
+
+fn self_signed_ml_dsa_root(listed: &ListAuthoritiesResponse) -> Option<Finding> {
+    let mut active = listed
+        .authorities
+        .iter()
+        .filter(|one| one.state() == AuthorityState::Active);
+    let found = active
+        .find(|one| !one.upstream_chain.is_empty() && !one.post_quantum_certificate.is_empty())?;
+    let what = format!(
+        "the ML-DSA root of authority {} is self-signed, although the cluster has an upstream CA",
+        found.id
+    );
+    Some(
+        Finding::new("upstream", Severity::Info, what)
+            .with_reason("parties that trust only the upstream root reject ML-DSA SVIDs")
+            .fix("give those parties the full bundle, or run `mintmark cluster settings --pq hybrid`"),
+    )
 }
 
 /// Returns the finding for an upstream CA problem reported by a server, or `None` for any other kind of problem.
@@ -172,6 +192,19 @@ mod tests {
     use mintmark_proto::mintmark::state::v1::Settings;
 
     use super::*;
+
+    #[test]
+    fn an_ml_dsa_root_beside_an_upstream_ca_is_reported() {
+        let mut listed = ListAuthoritiesResponse::default();
+        listed.authorities.push(Authority {
+            state: AuthorityState::Active.into(),
+            post_quantum_certificate: vec![1],
+            ..Authority::default()
+        });
+        assert!(self_signed_ml_dsa_root(&listed).is_none());
+        listed.authorities[0].upstream_chain.push(vec![2]);
+        assert!(self_signed_ml_dsa_root(&listed).is_some());
+    }
 
     const LIFE_MS: i64 = 24 * 3_600_000;
 

@@ -32,6 +32,8 @@ pub fn cluster_findings(
         Some(vault(status, kek_location_hint)),
         states(status),
         Some(backup(status, now)),
+        backup_key(status),
+        peer_keys(status),
         restore(status),
         Some(witnesses(status)),
         Some(release_finding(
@@ -108,6 +110,27 @@ fn backup(status: &Status, now: Timestamp) -> Finding {
             "on your own machine, run `mintmark backup keygen backup.key`; then on a server, with the recipient that it \
              prints, `mintmark backup create cluster.backup --recipient RECIPIENT`",
         )
+}
+
+fn backup_key(status: &Status) -> Option<Finding> {
+    let what = "the last backup was encrypted to a classical (X25519) key";
+    (status.backup_post_quantum == Some(false)).then(|| Finding::classical_backup_key(what))
+}
+
+/// A renewal takes seconds, so one that is merely due is reported only if its server is unreachable.
+fn peer_keys(status: &Status) -> Option<Finding> {
+    let late = status.members.iter().filter_map(|member| {
+        let key = member.peer_key?;
+        let created_at = Timestamp::from_unix_millis(key.created_at_ms);
+        (key.renewal_overdue || (key.renewal_due && member.silent))
+            .then(|| format!("{} (key created at {created_at})", member.name))
+    });
+    let late = late.reduce(|all, one| format!("{all}, {one}"))?;
+    let what = format!("the renewal of the peer key is overdue on {late}");
+    let finding = Finding::new("peer-keys", Severity::Warning, what)
+        .with_reason("the other servers accept the old key until then, even a classical key under `--pq full`")
+        .fix("start and unseal every server: each then renews its key automatically");
+    Some(finding)
 }
 
 /// Never returns an `ok` finding, because the servers can detect a disk rollback only when an agent presents an SVID
@@ -272,6 +295,27 @@ mod tests {
     #[test]
     fn a_healthy_cluster_has_nothing_to_say() {
         assert_eq!(found(|_| {}), []);
+    }
+
+    #[test]
+    fn a_classical_backup_key_is_noted() {
+        assert_eq!(found(|s| s.backup_post_quantum = Some(true)), []);
+        assert_eq!(
+            found(|s| s.backup_post_quantum = Some(false)),
+            [("backup-key", Severity::Info)]
+        );
+    }
+
+    #[test]
+    fn a_late_renewal_of_a_peer_key_names_its_server() {
+        for (overdue, silent) in [(false, false), (true, false), (false, true)] {
+            let mut status = healthy();
+            status.members[1].silent = silent;
+            let key = status.members[1].peer_key.insert(Default::default());
+            (key.renewal_due, key.renewal_overdue) = (true, overdue);
+            let is_named = peer_keys(&status).map(|one| one.what.contains("on ca2 ("));
+            assert_eq!(is_named, (overdue || silent).then_some(true));
+        }
     }
 
     #[test]

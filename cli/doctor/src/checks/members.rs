@@ -171,6 +171,12 @@ pub fn failed_job_finding(trouble: &Trouble) -> Finding {
             "agents of terminated VMs stay attested until they are pruned; nothing else is affected",
             "fix the reported problem; the server retries automatically",
         ),
+        "peer-key" => (
+            "peer-keys",
+            Severity::Warning,
+            "the server keeps its previous peer key and certificate, which still work",
+            "unseal the server, or make its `keys_dir` and `data_dir` writable; it retries automatically",
+        ),
         "kubernetes-watch" => (
             "kubernetes-watch",
             Severity::Warning,

@@ -76,7 +76,7 @@ fn add_lost_commits(findings: &mut Vec<Finding>, status: &Status) {
     findings.push(
         Finding::new("lost-commits", Severity::Critical, what)
             .with_reason("a server's disk was reverted, which may have undone bans and deletions, so issuance and changes are suspended")
-            .fix(format!("do not delete any server's data; follow {REVERTED_DISK_RUNBOOK}. If no disk was reverted, the server that claims these changes is faulty or compromised: stop or disconnect it, and the others resume")),
+            .fix(format!("do not delete any server's data; follow {REVERTED_DISK_RUNBOOK}. If no disk was reverted, the server that claims these changes is faulty or compromised: stop or disconnect it, and restart any other that still reports this after 15 s")),
     );
 }
 

@@ -88,6 +88,7 @@ impl AttestedAgent {
             "host": sight.host;
             "last_seen_at": Timestamp::from_unix_millis(sight.last_seen_ms).unix_secs() => omit_empty;
             "connected": sight.connected;
+            "post_quantum": sight.post_quantum => wide("POST-QUANTUM"), label("post-quantum");
         }
     }
 }

@@ -177,7 +177,9 @@ pub fn bundle_values(bundle: &Bundle) -> Values {
     bundle.remove_unportable_keys();
     let hash = |bytes: &[u8]| format!("{:.32}", hex::encode(Sha256::digest(bytes)));
     let joined = |keys: BTreeSet<String>| Vec::from_iter(keys).join(" ");
-    let x509 = bundle.x509.iter().map(|one| hash(&one.certificate));
+    let x509 = bundle
+        .all_x509_authorities()
+        .map(|one| hash(&one.certificate));
     let jwt = bundle.jwt.iter().chain(&bundle.wit);
     let jwt = jwt.map(|one| format!("{}:{}", one.kid(), hash(one.public_key_spki())));
     vec![

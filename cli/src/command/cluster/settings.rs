@@ -16,7 +16,8 @@ use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings};
 use mintmark_records::settings::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
-use tonic::transport::Channel;
+
+use super::post_quantum;
 
 /// Flags for the settings to change.
 #[derive(Debug, Args)]
@@ -140,6 +141,7 @@ impl SettingsArgs {
         let mode = |pq| match pq {
             PostQuantumMode::Off => PqMode::Off,
             PostQuantumMode::Hybrid => PqMode::Hybrid,
+            PostQuantumMode::Full => PqMode::Full,
         };
         wire::ChangeSettingsRequest {
             ca_ttl_seconds: seconds(self.ttl_ca),
@@ -205,6 +207,7 @@ pub fn pq_name(settings: &Settings) -> &'static str {
     match settings.pq() {
         PqMode::Off => PostQuantumMode::Off.as_str(),
         PqMode::Hybrid => PostQuantumMode::Hybrid.as_str(),
+        PqMode::Full => PostQuantumMode::Full.as_str(),
     }
 }
 
@@ -218,11 +221,9 @@ pub fn config_lines(settings: &Settings) -> Vec<String> {
 }
 
 /// Runs `mintmark cluster settings`.
-pub async fn run(
-    client: &mut ClusterClient<Channel>,
-    args: SettingsArgs,
-    context: &Context,
-) -> Result<(), Failure> {
+pub async fn run(args: SettingsArgs, context: &Context) -> Result<(), Failure> {
+    let channel = context.args.connect_server(&context.host).await?;
+    let mut client = ClusterClient::new(channel.clone());
     let asked = args.asked();
     let only_shows = asked == wire::ChangeSettingsRequest::default();
     let operation = if only_shows {
@@ -233,6 +234,10 @@ pub async fn run(
     let call = async |asked| client.change_settings(asked).await;
     let answer = send_with_approval_status(context, operation, asked.clone(), call).await;
     let (answer, was_approved) = answer.map_err(|failure| match failure.exit() {
+        // Servers of release 0.4 reject the mode as unknown.
+        Exit::Usage if asked.pq() == PqMode::Full => failure.with_next_step(
+            "upgrade all servers to release 0.5 or later, which --pq full needs, and check any other values",
+        ),
         Exit::Usage => failure.with_next_step(
             "rerun the command with compatible values; it can change several settings at once",
         ),
@@ -249,6 +254,9 @@ pub async fn run(
     }
     for warning in new_issuer_warnings(&before.jwt_issuer, &after.jwt_issuer) {
         print_note(&format!("warning: {warning}"));
+    }
+    if asked.pq.is_some() {
+        post_quantum::explain_change(before.pq(), after.pq(), &channel).await;
     }
     let lines = to_key_values(&after).map(|(key, value)| {
         let was = changed.iter().find(|change| change.key == key);

@@ -28,6 +28,8 @@ impl Serialize for ExportedEntry<'_> {
             "hint": entry.hint => omit_empty;
             "federates_with": entry.federates_with => omit_empty;
             "expires_at": entry.expires_at => omit_empty;
+            "key_type": entry.key_type => omit_empty;
+            "require_post_quantum": entry.require_post_quantum => omit_empty;
             "admin": entry.admin => omit_empty;
             "downstream": entry.downstream => omit_empty;
             "store_svid": entry.store_svid => omit_empty;

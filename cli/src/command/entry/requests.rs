@@ -178,6 +178,12 @@ pub fn collect_results(
     for (index, (status, entry)) in outcomes.into_iter().enumerate() {
         let status = status.unwrap_or_default();
         if status.code == 0 {
+            let pair = requested_entries.get(index).zip(entry.as_ref());
+            if let Some(ignored) =
+                pair.and_then(|(requested, stored)| ignored_key_type(requested, stored))
+            {
+                record_failure(failure, ignored);
+            }
             entries.extend(entry.as_ref().map(EntryDocument::from_wire));
             continue;
         }
@@ -191,6 +197,20 @@ pub fn collect_results(
         record_failure(failure, end);
     }
     entries
+}
+
+/// Returns an error if an older server, which ignores unknown fields, stored the entry without its key type.
+fn ignored_key_type(requested: &EntryDocument, stored: &types::Entry) -> Option<Failure> {
+    let is_set = !requested.key_type.is_empty() || requested.require_post_quantum;
+    (is_set && stored.key_type.is_empty()).then(|| {
+        let what = format!(
+            "entry {} was stored without its key type and post-quantum requirement",
+            stored.id
+        );
+        Failure::new("MM-3212", Exit::Failure, what)
+            .with_reason("servers before release 0.5 ignore these fields")
+            .with_next_step("upgrade the servers, then set the fields with `mintmark entry update`")
+    })
 }
 
 /// Builds the error for a rejected item. `name` is the entry ID for deletions and the SPIFFE ID otherwise.
@@ -257,5 +277,24 @@ mod tests {
             .map(|batch| batch.iter().map(|entry| entry.id.as_str()).collect())
             .collect();
         assert_eq!(ids, [vec!["0", "1"], vec!["2"], vec!["3"], vec!["4", "5"]]);
+    }
+
+    #[test]
+    fn a_key_type_that_an_older_server_ignored_is_an_error() {
+        let stored = types::Entry {
+            key_type: "rsa-2048".to_owned(),
+            ..types::Entry::default()
+        };
+        let requested = [EntryDocument::from_wire(&stored)];
+        for (stored, is_error) in [(stored, false), (types::Entry::default(), true)] {
+            let mut failure = None;
+            collect_results(
+                (vec![(None, Some(stored))], Ok(())),
+                &requested,
+                "create",
+                &mut failure,
+            );
+            assert_eq!(failure.is_some(), is_error);
+        }
     }
 }

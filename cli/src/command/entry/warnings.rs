@@ -5,7 +5,7 @@ use mintmark_cli_common::federation::{federated_names, warn_about_unknown_domain
 
 use super::document::EntryDocument;
 use super::parents::AgentsByParent;
-use super::{advice, lifetimes, local_selectors, parents};
+use super::{advice, key_types, lifetimes, local_selectors, parents};
 
 /// The agents and federation changes that would result from applying the changes in a dry run.
 #[derive(Debug, Default)]
@@ -31,6 +31,12 @@ pub async fn print_warnings_with(entries: &[EntryDocument], outlook: &Outlook, c
     advice::print_advice(entries);
     lifetimes::warn_about_shortened_ttls(entries, context).await;
     parents::warn_about_unknown_parents(entries, &outlook.agents, context).await;
+    Box::pin(key_types::warn_about_key_types(
+        entries,
+        &outlook.agents,
+        context,
+    ))
+    .await;
     local_selectors::warn_about_unmatched_selectors(entries, &outlook.agents, context).await;
     if entries.iter().any(|entry| !entry.federates_with.is_empty())
         && let Ok(channel) = context.args.connect_server(&context.host).await

@@ -205,8 +205,9 @@ impl AcceptArgs {
             let source = path.display().to_string();
             warnings.extend(skipped_key_warnings(&source, &skipped_keys));
             let domain = &self.trust_domain;
-            let mut authorities = bundle.x509.iter();
-            let other = authorities.find_map(|one| other_trust_domain_of(&one.certificate, domain));
+            let other = bundle
+                .all_x509_authorities()
+                .find_map(|one| other_trust_domain_of(&one.certificate, domain));
             warnings.extend(other.map(|other| {
                 format!(
                     "{source} contains an authority of {other}, which will be trusted to issue identities of \

@@ -252,6 +252,7 @@ impl From<BundleRecord> for types::Bundle {
                     tainted: one.tainted,
                 })
                 .collect(),
+            post_quantum_authorities: Vec::new(),
             wit_authorities: wit
                 .map(|one| types::WitKey {
                     public_key: one.public_key,

@@ -5,6 +5,7 @@ use mintmark_events::action::unknown_action;
 use mintmark_events::site_policy::{PolicyEvent, governed_actions};
 use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::KeyType;
 use mintmark_proto::mintmark::audit::v1::{Change, FieldChange};
 use mintmark_proto::mintmark::state::v1::Settings;
 use mintmark_records::settings::to_key_values;
@@ -18,9 +19,10 @@ const OBJECT_FIELDS: &str = "\
     demands_authenticators denials \
     denials_sha256 disable_x509_svid_prefetch dns_names dns_suffixes downstream ek_sha256 endpoint_id entry_id \
     entry_ids evicts expires_at federates_with forbids_emergencies grace_seconds hint id identities imported_from \
-    jwt_svid_include_jti jwt_svid_ttl_seconds keep_old key_sha256 keys_sha256 kind kinds label life_seconds \
+    jwt_svid_include_jti jwt_svid_ttl_seconds keep_old key_sha256 key_type keys_sha256 kind kinds label life_seconds \
     limit_seconds managed_by mode name namespace non_voter not_after not_before overlap_seconds owner owner_claims \
-    page parent_id platform policy public_key_sha256 review_by role rotate_every_seconds scope selectors signer_name \
+    page parent_id platform policy public_key_sha256 require_post_quantum \
+    review_by role rotate_every_seconds scope selectors signer_name \
     spiffe_id spread_seconds store_svid text ttl_seconds until url version who x509_svid_ttl_seconds";
 const WEEKDAYS: [&str; 7] = [
     "Monday",
@@ -171,6 +173,7 @@ impl InputRef {
                 Some("this action is not subject to the policy".to_owned())
             }
             "action" => one_of(&governed_actions()),
+            "key_type" | "key_type[_]" => one_of(&KeyType::ALL.map(KeyType::as_str)),
             "weekday" => one_of(&WEEKDAYS),
             "role" | "role[_]" => one_of(&OperatorRole::ALL.map(OperatorRole::name)),
             "selectors[_]" if !is_prefix => describe_problem(text),

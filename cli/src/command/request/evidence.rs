@@ -10,7 +10,9 @@ use mintmark_cli_common::record;
 use mintmark_client::approvals::get_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::{print_note, to_one_line};
-use mintmark_governance::approval::{ActionStatement, RequestId, verify_approval};
+use mintmark_governance::approval::{
+    ActionStatement, RequestId, logged_key_and_signature, verify_approval,
+};
 use mintmark_governance::webauthn::Assertion;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -185,8 +187,9 @@ impl ExportedRequest {
             let leaf = approval.leaf(&verifier)?;
             let change = leaf.approval.unwrap_or_default();
             let is_of_log = leaf.actor == approval.operator
-                && (change.action_sha256, change.public_key, change.signature)
-                    == (action.to_vec(), key, signature);
+                && change.action_sha256 == action
+                && [change.public_key, change.signature]
+                    == logged_key_and_signature(&key, &signature);
             if !is_of_log || approved_by.contains(&approval.operator) {
                 return Err(format!(
                     "the log contains a different approval from {}",

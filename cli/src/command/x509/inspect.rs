@@ -10,8 +10,10 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::hybrid::{
     ALT_SIGNATURE_ALGORITHM, ALT_SIGNATURE_VALUE, SUBJECT_ALT_PUBLIC_KEY_INFO,
 };
+use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::certificate::Certificate;
+use mintmark_identity::svid::x509::csr::AllowedKeyType;
 use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
 
@@ -70,12 +72,20 @@ fn describe(position: usize, der: &CertificateDer<'_>) -> Result<Record, Failure
         "not_after": validity.not_after;
         _: format!("{} to {}", validity.not_before, validity.not_after) => label("valid");
         "authority": content.is_ca();
+        "key_type": key_type_name(certificate.parts.tbs.spki) => label("key type");
         "subject_key_id": content.subject_key_id.as_ref().map(hex::encode) => label("subject key");
         "authority_key_id": content.authority_key_id.as_ref().map(hex::encode) => label("authority key");
         "hybrid": hybrid => label("hybrid"), text(hybrid_text);
         "bytes": der.len();
         _: dns_names => optional_label("dns names");
     })
+}
+
+pub fn key_type_name(spki: &[u8]) -> String {
+    match (AllowedKeyType::parse(spki), KeyAlgorithm::from_spki(spki)) {
+        (Ok(AllowedKeyType::Rsa { bits }), _) => format!("rsa-{bits}"),
+        (_, known) => known.map_or("other", KeyAlgorithm::as_str).to_owned(),
+    }
 }
 
 /// Returns the trust domain in the leaf certificate, which selects the bundle for verification.

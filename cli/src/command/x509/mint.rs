@@ -9,11 +9,12 @@ use mintmark_cli_common::{bundle, record};
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
+use mintmark_identity::entry::KeyType;
+use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::pem;
 use mintmark_proto::spire::svid as wire;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
-use rcgen::{CertificateParams, DistinguishedName, KeyPair, SanType};
+use mintmark_runtime::csr::signing_request;
 
 use super::minted_ttl::warn_if_shortened;
 
@@ -21,6 +22,7 @@ pub async fn run(
     id: &str,
     dns_names: Vec<String>,
     ttl: Option<Seconds>,
+    key_type: KeyType,
     output_dir: Option<&Path>,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -29,9 +31,9 @@ pub async fn run(
     let unusable = |e: &dyn std::error::Error| {
         Failure::new("MM-3425", Exit::Usage, "cannot create the CSR").with_cause(e)
     };
-    let key = SigningKey::generate(KeyAlgorithm::EcP256).map_err(|e| unusable(&e))?;
+    let key = SigningKey::generate(key_type.algorithm()).map_err(|e| unusable(&e))?;
     let pkcs8 = key.to_pkcs8().map_err(|e| unusable(&e))?;
-    let csr = signing_request(&pkcs8, id, dns_names).map_err(|e| unusable(&e))?;
+    let csr = signing_request(&key, Some(id), dns_names).map_err(|e| unusable(&e))?;
     let channel = context.args.connect_server(&context.host).await?;
     let asked = wire::MintX509svidRequest {
         csr,
@@ -86,18 +88,4 @@ pub async fn run(
     context.output.print_raw(&format!(
         "spiffe id  {id}\nuntil      {until}\n\nsvid\n{chain}\nkey\n{key}\nbundle\n{bundle}"
     ))
-}
-
-fn signing_request(
-    pkcs8: &[u8],
-    id: &str,
-    dns_names: Vec<String>,
-) -> Result<Vec<u8>, rcgen::Error> {
-    let key = KeyPair::try_from(pkcs8)?;
-    let mut params = CertificateParams::new(dns_names)?;
-    params.distinguished_name = DistinguishedName::new();
-    params
-        .subject_alt_names
-        .insert(0, SanType::URI(id.try_into()?));
-    Ok(params.serialize_request(&key)?.der().to_vec())
 }

@@ -7,7 +7,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_client::failure::{Exit, Failure};
-use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
+use mintmark_identity::bundle::{Bundle, BundleSet};
 use mintmark_identity::svid::x509::verify::{
     Usage, VerifiedX509Svid, X509SvidError, verify_x509_svid,
 };
@@ -31,6 +31,7 @@ pub fn describe_verified(svid: &VerifiedX509Svid) -> Record {
         "not_before": svid.validity.not_before;
         "not_after": svid.validity.not_after;
         _: format!("{} to {}", svid.validity.not_before, svid.validity.not_after) => label("valid");
+        "key_type": inspect::key_type_name(&svid.public_key_spki) => label("key type");
         "authority_id": svid.authority_id => label("authority");
         "signatures": signatures => label("verified"), text(format!("chain, SPIFFE rules, signature{hybrid}"));
     }
@@ -48,7 +49,11 @@ pub fn run(
     let bundles = single_bundle_set(&trust_domain, &anchors)?;
     let svid = verify_x509_svid(&chain, &bundles, context.now(), Usage::Either)
         .map_err(|e| verification_failure(&e))?;
-    if require_hybrid && !svid.hybrid {
+    let has_ml_dsa_root = || {
+        let roots = bundles.iter().map(|one| one.post_quantum_only()).collect();
+        verify_x509_svid(&chain, &roots, context.now(), Usage::Either).is_ok()
+    };
+    if require_hybrid && !svid.hybrid && !has_ml_dsa_root() {
         return Err(Failure::new(
             "MM-3422",
             Exit::Unhealthy,
@@ -64,18 +69,14 @@ pub fn single_bundle_set(
     trust_domain: &TrustDomain,
     anchors: &[CertificateDer<'_>],
 ) -> Result<BundleSet, Failure> {
-    let mut bundle = Bundle::empty(trust_domain.clone());
-    for anchor in anchors {
-        let anchor = BundleCertificate::parse(anchor.as_ref()).map_err(|e| {
-            Failure::new(
-                "MM-3423",
-                Exit::Unhealthy,
-                "the bundle contains a certificate that is not a CA certificate",
-            )
-            .with_cause(&e)
-        })?;
-        bundle.x509.push(anchor);
-    }
+    let (bundle, _skipped) = Bundle::from_certificates(trust_domain, anchors).map_err(|e| {
+        Failure::new(
+            "MM-3423",
+            Exit::Unhealthy,
+            "the bundle contains a certificate that is not a usable CA certificate",
+        )
+        .with_cause(&e)
+    })?;
     let mut bundles = BundleSet::default();
     bundles.insert(bundle);
     Ok(bundles)

@@ -51,7 +51,9 @@ impl ExchangedSvid {
             0 => not_after,
             end => not_after.min(Timestamp::from_unix_millis(end)),
         };
-        let authorities = bundle.x509.iter().map(|anchor| anchor.certificate.clone());
+        let authorities = bundle
+            .all_x509_authorities()
+            .map(|anchor| anchor.certificate.clone());
         let identity = X509Identity {
             spiffe_id,
             chain: response.certificate_chain.clone(),

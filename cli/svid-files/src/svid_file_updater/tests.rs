@@ -163,3 +163,23 @@ async fn a_deleted_federation_is_overwritten_before_its_file_is_removed() {
     };
     export.during(None, test).await;
 }
+
+#[tokio::test]
+async fn requiring_post_quantum_removes_classical_svids_and_roots_from_the_files() {
+    let (export, ml_dsa) = (Export::new(), FakeTrustDomain::post_quantum("example.org"));
+    let test = async {
+        let before = export.changed("svid.pem", "").await;
+        let svid = ml_dsa.x509_svid("/other", "other", HOUR);
+        export.agent.api().say_x509_bundles(&[&ml_dsa]);
+        export.agent.api().say_x509(vec![svid.clone()], &[]);
+        assert_eq!(
+            export.changed("svid.pem", &before).await,
+            encode_certificates([svid.x509_svid])
+        );
+        assert_eq!(
+            export.read("bundle.pem"),
+            encode_certificates([ml_dsa.anchor()])
+        );
+    };
+    export.during(None, test).await;
+}

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use mintmark_identity::entry::KeyType;
 use mintmark_identity::jose::jwk::{Curve, Jwk};
 use serde_json::{Value, json};
 use x509_cert::der::Decode as _;
@@ -67,6 +68,15 @@ pub enum Scheme<'a> {
 }
 
 impl Algorithm {
+    pub fn of_key_type(key_type: KeyType) -> Self {
+        match key_type {
+            KeyType::EcP256 => ECDSA_P256,
+            KeyType::EcP384 => algorithm("ECDSA-P384-SHA384", "signature", (192, 0), SIGN),
+            KeyType::Rsa2048 => algorithm("RSA-2048", "signature", (112, 0), SIGN),
+            KeyType::MlDsa65 => ML_DSA_65,
+        }
+    }
+
     /// Identifies the signature algorithm of a DER `SubjectPublicKeyInfo`.
     pub fn of_key(spki: &[u8], scheme: Scheme<'_>) -> Self {
         let Ok(jwk) = Jwk::from_spki(spki) else {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::KeyType;
 use mintmark_proto::mintmark::audit::v1::{Change, FieldChange, Leaf};
 use serde::{Deserialize, Serialize};
 
@@ -131,6 +132,14 @@ pub struct EventEntry {
     pub x509_svid_ttl_seconds: u64,
     /// 0 for the cluster's default.
     pub jwt_svid_ttl_seconds: u64,
+    #[serde(default = "default_key_type")]
+    pub key_type: String,
+    #[serde(default)]
+    pub require_post_quantum: bool,
+}
+
+fn default_key_type() -> String {
+    KeyType::default().to_string()
 }
 
 impl EventEntry {
@@ -149,6 +158,8 @@ impl EventEntry {
             expires_at: text("expires_at").unwrap_or_default(),
             x509_svid_ttl_seconds: seconds("x509_svid_ttl_seconds").unwrap_or(0),
             jwt_svid_ttl_seconds: seconds("jwt_svid_ttl_seconds").unwrap_or(0),
+            key_type: text("key_type").unwrap_or_else(default_key_type),
+            require_post_quantum: text("require_post_quantum").is_some(),
         })
     }
 }

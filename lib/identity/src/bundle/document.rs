@@ -2,7 +2,8 @@
 //!
 //! A bundle document is a JWK Set with two extra members. Unsupported keys are skipped and reported without affecting
 //! the other keys (bundle specification section 4.1.3). Serialized documents always have a `keys` array, omit `kid` on
-//! X.509 entries, and contain only members defined by the specification.
+//! X.509 entries, and contain only members defined by the specification, with one exception: go-spiffe 2.8 and SPIRE
+//! reject a document that has an ML-DSA key in `keys`, so [`Bundle::to_document`] lists ML-DSA roots in its own member.
 
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub const REFRESH_HINT_MAX: Duration = Duration::from_secs(365 * 86_400);
 const X509_USE: &str = "x509-svid";
 const JWT_USE: &str = "jwt-svid";
 const WIT_USE: &str = "wit-svid";
+/// The member that lists ML-DSA roots as base64 certificates.
+const ML_DSA_ROOTS_MEMBER: &str = "mintmark_ml_dsa_roots";
 
 /// An error that invalidates the whole document.
 #[derive(Debug, thiserror::Error)]
@@ -142,6 +145,7 @@ impl Bundle {
         bundle.sequence = sequence(&object)?;
         bundle.refresh_hint = object.get("spiffe_refresh_hint").and_then(refresh_hint);
         let skipped = read_keys(&mut bundle, &object, AllowedKeys::AllUses)?;
+        read_ml_dsa_roots(&mut bundle, &object);
         Ok((bundle, skipped))
     }
 
@@ -160,10 +164,24 @@ impl Bundle {
         Ok((bundle, skipped))
     }
 
-    /// Writes the bundle document.
+    /// Writes the bundle document, with any ML-DSA roots in a member that other implementations ignore.
     #[must_use]
     pub fn to_document(&self) -> Vec<u8> {
         to_json(&BundleDocumentJson::from(self))
+    }
+
+    /// Writes the bundle document without ML-DSA roots.
+    #[must_use]
+    pub fn to_classical_document(&self) -> Vec<u8> {
+        to_json(&BundleDocumentJson::classical(self))
+    }
+
+    /// Writes the bundle document with ML-DSA roots as `AKP` keys, for consumers that have opted in.
+    #[must_use]
+    pub fn to_post_quantum_document(&self) -> Vec<u8> {
+        let mut document = BundleDocumentJson::classical(self);
+        document.keys.extend(self.post_quantum.iter().map(x509_jwk));
+        to_json(&document)
     }
 
     /// Serializes the JWT keys as a plain JWK Set for the Workload API.
@@ -178,6 +196,7 @@ impl Bundle {
             keys,
             spiffe_sequence: None,
             spiffe_refresh_hint: None,
+            mintmark_ml_dsa_roots: Vec::new(),
         })
     }
 }
@@ -253,12 +272,7 @@ fn read_key(bundle: &mut Bundle, key: &JsonNode, holds: AllowedKeys) -> Result<(
         return Err(SkipReason::UnknownUse);
     }
     match usage {
-        X509_USE => {
-            let anchor = read_anchor(key)?;
-            if !bundle.x509.contains(&anchor) {
-                bundle.x509.push(anchor);
-            }
-        }
+        X509_USE => add_unless_present(bundle, read_anchor(key)?),
         JWT_USE => {
             let authority = read_authority(key, &bundle.jwt)?;
             bundle.jwt.push(authority);
@@ -272,9 +286,28 @@ fn read_key(bundle: &mut Bundle, key: &JsonNode, holds: AllowedKeys) -> Result<(
     Ok(())
 }
 
+fn add_unless_present(bundle: &mut Bundle, anchor: BundleCertificate) {
+    if bundle.all_x509_authorities().all(|one| *one != anchor) {
+        bundle.add_x509_authority(anchor);
+    }
+}
+
+/// Ignores anything but ML-DSA-65 roots, so that all releases find the same classical roots in a document.
+fn read_ml_dsa_roots(bundle: &mut Bundle, object: &JsonObject) {
+    let Some(JsonNode::Array(roots)) = object.get(ML_DSA_ROOTS_MEMBER) else {
+        return;
+    };
+    let parse =
+        |root: &JsonNode| BundleCertificate::parse(&STANDARD.decode(root.text()?).ok()?).ok();
+    let roots = roots.iter().take(DOCUMENT_KEYS_MAX).filter_map(parse);
+    for root in roots.filter(BundleCertificate::is_post_quantum) {
+        add_unless_present(bundle, root);
+    }
+}
+
 /// Uses the first certificate and ignores the rest (X509-SVID section 6.2).
 fn read_anchor(key: &JsonObject) -> Result<BundleCertificate, SkipReason> {
-    let public_key = Jwk::from_object(key).map_err(SkipReason::InvalidKey)?;
+    let public_key = Jwk::from_anchor_object(key).map_err(SkipReason::InvalidKey)?;
     let Some(JsonNode::Array(certificates)) = key.get("x5c") else {
         return Err(SkipReason::InvalidX5c);
     };
@@ -311,6 +344,8 @@ pub(crate) struct BundleDocumentJson {
     spiffe_sequence: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     spiffe_refresh_hint: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    mintmark_ml_dsa_roots: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -327,6 +362,16 @@ struct JwkJson {
 
 impl From<&Bundle> for BundleDocumentJson {
     fn from(bundle: &Bundle) -> Self {
+        let encode = |root: &BundleCertificate| STANDARD.encode(&root.certificate);
+        Self {
+            mintmark_ml_dsa_roots: bundle.post_quantum.iter().map(encode).collect(),
+            ..Self::classical(bundle)
+        }
+    }
+}
+
+impl BundleDocumentJson {
+    fn classical(bundle: &Bundle) -> Self {
         let x509 = bundle.x509.iter().map(x509_jwk);
         let jwt = bundle.jwt.iter().map(|key| jwt_jwk(JWT_USE, key));
         let wit = bundle.wit.iter().map(|key| jwt_jwk(WIT_USE, key));
@@ -335,6 +380,7 @@ impl From<&Bundle> for BundleDocumentJson {
             spiffe_sequence: bundle.sequence,
             // The hint is in whole seconds, and 0 would mean continuous polling.
             spiffe_refresh_hint: bundle.refresh_hint.map(|hint| hint.as_secs().max(1)),
+            mintmark_ml_dsa_roots: Vec::new(),
         }
     }
 }

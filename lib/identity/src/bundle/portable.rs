@@ -27,8 +27,9 @@ impl Bundle {
             }));
             checked.is_ok()
         };
-        self.x509
-            .retain(|one| keep("X.509", one.id(), check_portable_anchor(&one.certificate)));
+        for anchors in [&mut self.x509, &mut self.post_quantum] {
+            anchors.retain(|one| keep("X.509", one.id(), check_portable_anchor(&one.certificate)));
+        }
         let check = |key: &JwtAuthority| check_portable_key(key.public_key_spki());
         self.jwt.retain(|key| keep("JWT", key.kid(), check(key)));
         self.wit.retain(|key| keep("WIT", key.kid(), check(key)));

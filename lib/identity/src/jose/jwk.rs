@@ -13,6 +13,7 @@ use serde::Serialize;
 use x509_cert::spki::{AlgorithmIdentifier, SubjectPublicKeyInfo, SubjectPublicKeyInfoRef};
 
 use crate::json::{JsonNode, JsonObject};
+use crate::svid::x509::csr::AllowedKeyType;
 
 const EC_PUBLIC_KEY: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.2.1");
 const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7");
@@ -20,6 +21,8 @@ const P384: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.34");
 const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
 const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
+const ML_DSA_65: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.16.840.1.101.3.4.3.18");
+const ML_DSA_65_NAME: &str = "ML-DSA-65";
 
 /// Accepted RSA key sizes, from the minimum required by RFC 7518 section 3.3 to the maximum that our verifier supports.
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=8_192;
@@ -94,6 +97,10 @@ enum Key {
     Ed25519 {
         x: Vec<u8>,
     },
+    /// Only trust anchors have such keys.
+    MlDsa65 {
+        public: Vec<u8>,
+    },
 }
 
 /// An error parsing a public key.
@@ -146,6 +153,10 @@ pub struct JwkMembers {
     n: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     e: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    alg: Option<&'static str>,
+    #[serde(rename = "pub", skip_serializing_if = "Option::is_none")]
+    public: Option<String>,
 }
 
 #[derive(Sequence)]
@@ -225,6 +236,35 @@ impl Jwk {
         }
     }
 
+    /// Like [`Self::from_spki`], but also accepts ML-DSA-65, which signs certificates but no tokens.
+    pub(crate) fn from_anchor_spki(spki: &[u8]) -> Result<Self, JwkError> {
+        if AllowedKeyType::parse(spki) != Ok(AllowedKeyType::MlDsa65) {
+            return Self::from_spki(spki);
+        }
+        let info = SubjectPublicKeyInfoRef::from_der(spki).map_err(|_| JwkError::InvalidSpki)?;
+        let public = info.subject_public_key.raw_bytes().to_vec();
+        Ok(Self(Key::MlDsa65 { public }))
+    }
+
+    /// Like [`Self::from_object`], but also accepts ML-DSA-65. The caller must compare the key with its certificate.
+    pub(crate) fn from_anchor_object(object: &JsonObject) -> Result<Self, JwkError> {
+        if (object.text("kty"), object.text("alg")) != (Some("AKP"), Some(ML_DSA_65_NAME)) {
+            return Self::from_object(object);
+        }
+        if object.get("priv").is_some() {
+            return Err(JwkError::HasPrivateMember { member: "priv" });
+        }
+        let public = object
+            .text("pub")
+            .and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
+        let public = public.ok_or(JwkError::InvalidMember { member: "pub" })?;
+        Ok(Self(Key::MlDsa65 { public }))
+    }
+
+    pub(crate) const fn is_ml_dsa(&self) -> bool {
+        matches!(self.0, Key::MlDsa65 { .. })
+    }
+
     fn from_point(curve: Curve, point: &[u8]) -> Result<Self, JwkError> {
         let (Some((0x04, coordinates)), size) = (point.split_first(), curve.size()) else {
             return Err(JwkError::NotOnCurve);
@@ -277,7 +317,7 @@ impl Jwk {
     pub const fn curve(&self) -> Option<Curve> {
         match self.0 {
             Key::Ec { curve, .. } => Some(curve),
-            Key::Rsa { .. } | Key::Ed25519 { .. } => None,
+            Key::Rsa { .. } | Key::Ed25519 { .. } | Key::MlDsa65 { .. } => None,
         }
     }
 
@@ -298,6 +338,8 @@ impl Jwk {
             y: None,
             n: None,
             e: None,
+            alg: None,
+            public: None,
         };
         match &self.0 {
             Key::Ec { curve, x, y } => JwkMembers {
@@ -310,6 +352,12 @@ impl Jwk {
                 kty: "RSA",
                 n: text(modulus),
                 e: text(exponent),
+                ..blank
+            },
+            Key::MlDsa65 { public } => JwkMembers {
+                kty: "AKP",
+                alg: Some(ML_DSA_65_NAME),
+                public: text(public),
                 ..blank
             },
             Key::Ed25519 { x } => JwkMembers {
@@ -343,6 +391,7 @@ impl Jwk {
                 (RSA, Some(Null.to_der()?), key.to_der()?)
             }
             Key::Ed25519 { x } => (ED25519, None, x.clone()),
+            Key::MlDsa65 { public } => (ML_DSA_65, None, public.clone()),
         };
         let parameters = parameters.as_deref().map(AnyRef::from_der).transpose()?;
         let algorithm = AlgorithmIdentifier { oid, parameters };
@@ -361,6 +410,7 @@ impl std::fmt::Debug for Jwk {
             Key::Ec { curve, .. } => write!(f, "Jwk(EC {})", curve.name()),
             Key::Rsa { modulus, .. } => write!(f, "Jwk(RSA, {} bytes)", modulus.len()),
             Key::Ed25519 { .. } => f.write_str("Jwk(Ed25519)"),
+            Key::MlDsa65 { .. } => f.write_str("Jwk(ML-DSA-65)"),
         }
     }
 }

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{NamedGroup, SignatureScheme};
 
 use super::SvidSource;
 
@@ -26,9 +26,21 @@ impl CurrentSvid {
 }
 
 impl ResolvesServerCert for CurrentSvid {
-    fn resolve(&self, _client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+    fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if requires_post_quantum(&client_hello)
+            && let Some(svid) = self.0.post_quantum_svid()
+        {
+            return Some(Arc::clone(svid.certified_key()));
+        }
         self.current()
     }
+}
+
+/// Support for ML-DSA is not enough: release 0.4 and recent Go clients advertise it without trusting its root. rustls
+/// selects the client's first key exchange group.
+fn requires_post_quantum(hello: &ClientHello<'_>) -> bool {
+    hello.signature_schemes() == [SignatureScheme::ML_DSA_65]
+        && matches!(hello.named_groups(), Some([NamedGroup::X25519MLKEM768, ..]))
 }
 
 impl ResolvesClientCert for CurrentSvid {

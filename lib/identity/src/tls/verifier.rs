@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DistinguishedName, Error, OtherError};
+use rustls::{CertificateError, DistinguishedName, Error, OtherError, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{
@@ -83,6 +83,9 @@ impl PeerVerification {
                 let certificates = trust_domain_key.trust_domain_certificates();
                 let peer = verify_peer_certificate(chain, &certificates, now, usage)?;
                 let id = peer.name.spiffe_id().map_err(X509SvidError::SpiffeId)?;
+                if matches!(usage, Usage::Server) && !trust_domain_key.accepts_server(&peer) {
+                    return Err(PeerRejected::Unauthorized(id));
+                }
                 (id, authorizer)
             }
         };
@@ -146,7 +149,17 @@ impl ServerCertVerifier for ChainVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    tls13_signatures!();
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        if let PeerVerification::Cluster(servers) = &self.trust
+            && let Some(trust) = servers.trust.cluster_authorities()
+            && trust.is_post_quantum()
+        {
+            return vec![SignatureScheme::ML_DSA_65];
+        }
+        ClientCertVerifier::supported_verify_schemes(self)
+    }
+
+    tls13_signatures!(verification);
 }
 
 impl ClientCertVerifier for ChainVerifier {

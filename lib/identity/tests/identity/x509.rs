@@ -16,5 +16,6 @@ mod issuer;
 mod load;
 mod peer;
 mod pki;
+mod post_quantum;
 mod tls;
 mod verifier;

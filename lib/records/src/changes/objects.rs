@@ -30,6 +30,8 @@ pub fn entry_fields(entry: &Entry) -> Fields {
         hint,
         disable_x509_svid_prefetch,
         jwt_svid_include_jti,
+        key_type,
+        require_post_quantum,
     } = entry;
     Fields::default()
         .text("spiffe_id", spiffe_id)
@@ -46,6 +48,8 @@ pub fn entry_fields(entry: &Entry) -> Fields {
         .flag("store_svid", *store_svid)
         .flag("disable_x509_svid_prefetch", *disable_x509_svid_prefetch)
         .flag("jwt_svid_include_jti", *jwt_svid_include_jti)
+        .text("key_type", key_type)
+        .flag("require_post_quantum", *require_post_quantum)
 }
 
 /// Lists the fields that the cluster stores for a foreign authority. All other fields are ignored.

@@ -15,16 +15,25 @@ pub fn describe_with_causes(status: &Status) -> String {
     append_causes(words, status)
 }
 
-/// Returns true if the server's certificate was signed by an unknown authority.
+/// Returns true if the server's certificate was signed by an unknown authority, or it has none that we accept.
 #[must_use]
 pub fn is_unknown_authority(status: &Status) -> bool {
     tls_error(status) == Some(&Error::InvalidCertificate(CertificateError::UnknownIssuer))
+        || lacks_required_algorithm(status)
 }
 
 /// Returns true if the server's certificate failed verification for any reason.
 #[must_use]
 pub fn is_server_unverified(status: &Status) -> bool {
     matches!(tls_error(status), Some(Error::InvalidCertificate(_)))
+        || lacks_required_algorithm(status)
+}
+
+/// Returns true if the server cannot use the algorithms that we offered, as when it has no ML-DSA SVID. The alert is
+/// unauthenticated, so it never justifies offering others.
+#[must_use]
+pub fn lacks_required_algorithm(status: &Status) -> bool {
+    tls_error(status) == Some(&Error::AlertReceived(AlertDescription::HandshakeFailure))
 }
 
 /// Returns true if the server rejected the client certificate.

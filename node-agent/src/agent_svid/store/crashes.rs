@@ -1,6 +1,8 @@
 //! Tests the identity store with a power cut at every operation.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
+use mintmark_identity::key_manager::KeyAlgorithm::{EcP256, MlDsa65};
+use mintmark_identity::svid::x509::structure::PublicKeyParts;
 use mintmark_runtime::testing::disk::{FaultCoverage, SimDisk};
 use rcgen::{CertificateParams, KeyPair, KeyUsagePurpose, SanType};
 
@@ -14,13 +16,26 @@ fn open(disk: &SimDisk) -> Result<IdentityStore, IdentityStoreError> {
     IdentityStore::open(Arc::new(disk.clone()), test_trust_domain(), data, keys)
 }
 
+impl rcgen::PublicKeyData for KeyWithCsr {
+    fn der_bytes(&self) -> &[u8] {
+        PublicKeyParts::parse(&self.spki).unwrap().key
+    }
+
+    fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+        match KeyAlgorithm::from_spki(&self.spki) {
+            Some(MlDsa65) => &rcgen::PKCS_ML_DSA_65,
+            _ => &rcgen::PKCS_ECDSA_P256_SHA256,
+        }
+    }
+}
+
 /// Simulates an issued SVID for `key`. `draw` distinguishes SVIDs.
 fn issued(key: &KeyWithCsr, draw: u64) -> StoredIdentity {
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![SanType::URI(AGENT.try_into().unwrap())];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    let pair = KeyPair::try_from(key.pkcs8.as_slice()).unwrap();
-    let der = params.self_signed(&pair).unwrap().der().clone();
+    let issuer = rcgen::Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+    let der = params.signed_by(key, &issuer).unwrap().der().clone();
     let secret = SecretBytes::new(key.pkcs8.to_vec());
     StoredIdentity {
         chain: vec![der.to_vec()],
@@ -50,11 +65,11 @@ struct AcknowledgedWrites {
     forgotten: bool,
 }
 
-/// Attests, renews twice, and is denied.
+/// Attests, renews with an ML-DSA key and then a classical one, and is denied.
 fn live(disk: &SimDisk, said: &mut AcknowledgedWrites) -> Result<(), IdentityStoreError> {
     let store = open(disk)?;
-    for draw in 1..=3 {
-        let key = store.next_key(None)?;
+    for (draw, algorithm) in [(1, EcP256), (2, MlDsa65), (3, EcP256)] {
+        let key = store.next_key(algorithm, None)?;
         said.told = Some(key.pkcs8.to_vec());
         said.keeping = Some(draw);
         store.save(&issued(&key, draw))?;
@@ -93,7 +108,7 @@ fn check(disk: &SimDisk, said: &AcknowledgedWrites, context: &str) {
         );
     }
     // The agent can continue, with the same key if a response may have been lost.
-    let key = store.next_key(None).unwrap();
+    let key = store.next_key(EcP256, None).unwrap();
     store.save(&issued(&key, 9)).unwrap();
     assert_eq!(
         open(disk).unwrap().load().unwrap().unwrap().jitter_seed,
@@ -133,4 +148,19 @@ fn a_crash_at_any_operation_leaves_the_old_identity_or_the_new_one_whole() {
         covered.temporaries_left > 10 && covered.names_lost > 10,
         "{covered:?}"
     );
+}
+
+#[test]
+fn a_requested_key_survives_a_change_of_algorithm() {
+    let store = open(&SimDisk::new(1)).unwrap();
+    let requested = store.next_key(MlDsa65, None).unwrap();
+    let classical = store.next_key(EcP256, None).unwrap();
+    store.save(&issued(&classical, 1)).unwrap();
+    let keys = store.current_and_next_keys().unwrap();
+    assert_eq!(
+        Vec::from_iter(keys.iter().map(SecretBytes::expose)),
+        [&classical.pkcs8[..], &requested.pkcs8[..]]
+    );
+    store.delete(None).unwrap();
+    assert!(store.current_and_next_keys().unwrap().is_empty());
 }

@@ -3,8 +3,11 @@
 use std::sync::Mutex;
 
 use async_trait::async_trait;
+use mintmark_identity::entry::KeyType;
 
 use super::*;
+use crate::local_api::undecided::ServedEntries;
+use crate::testing::{at_second, entry, state};
 use crate::workload::attestor::{
     AttestationSlot, AttestedPod, AttestedProcess, PodKey, WorkloadAttestor,
 };
@@ -62,4 +65,35 @@ async fn bra_46_a_pod_that_was_named_is_not_followed_by_its_successor() {
     assert!(begun.elapsed() < Duration::from_secs(5));
     let again = attest_pod(&mut pod, &workload_attestors).await.unwrap_err();
     assert_eq!(again.code(), Code::NotFound);
+}
+
+#[tokio::test]
+async fn an_undecided_post_quantum_requirement_counts_outside_the_brokers_scope() {
+    let own = entry("broker", "/broker", &["unix:uid:1"]);
+    let peer = UnixPeer::from_pid(std::process::id()).unwrap();
+    let mut broker = AttestedCaller {
+        peer: peer.clone(),
+        process: AttestedProcess::default(),
+        served: ServedEntries::default(),
+        looked_at: tokio::time::Instant::now(),
+        represents: None,
+    };
+    broker.process.add("unix", "uid", "1");
+    let mut workload = RepresentedWorkload {
+        workload: ResolvedWorkload::Process(peer),
+        process: AttestedProcess::default(),
+        permission: Arc::new(BrokerPermission {
+            spiffe_id: own.spiffe_id.clone(),
+            workload_scopes: vec!["/shop".parse().unwrap()],
+            references: [].into(),
+        }),
+    };
+    workload.process.add_unchecked("systemd", "the bus is down");
+    for is_required in [false, true] {
+        let mut other = entry("other", "/other", &["systemd:id:web.service"]);
+        (other.key_type, other.require_post_quantum) = (KeyType::MlDsa65, is_required);
+        let state = state(vec![own.clone(), other]);
+        let cause = workload.find_undecided(&state, &broker, at_second(150));
+        assert_eq!(cause.is_some(), is_required);
+    }
 }

@@ -54,6 +54,8 @@ pub fn entry_from_create_request(
         created_at,
         disable_x509_svid_prefetch: attributes.disable_x509_svid_prefetch,
         jwt_svid_include_jti: attributes.jwt_svid_include_jti,
+        key_type: super::parse_key_type(&wire.key_type)?,
+        require_post_quantum: wire.require_post_quantum,
     })
 }
 
@@ -92,6 +94,8 @@ pub fn entry_to_spire(entry: &RegistrationEntry, mask: Option<&types::EntryMask>
         hint: entry.hint.clone(),
         created_at: entry.created_at.unix_secs(),
         additional_attributes: attributes(entry),
+        key_type: entry.key_type.as_field().to_owned(),
+        require_post_quantum: entry.require_post_quantum,
     };
     let Some(mask) = mask else {
         return wire;
@@ -117,18 +121,27 @@ pub fn apply_entry_update(
     mask: Option<&types::EntryMask>,
 ) -> Result<RegistrationEntry, ConvertError> {
     let mut merged = entry_to_spire(current, None);
-    move_masked(
-        &mut merged,
-        update.clone(),
-        mask.unwrap_or(&FULL_ENTRY_MASK),
-    );
+    let default_mask = default_update_mask(update);
+    move_masked(&mut merged, update.clone(), mask.unwrap_or(&default_mask));
     Ok(RegistrationEntry {
         revision: current.revision,
         ..entry_from_create_request(&merged, current.id.clone(), current.created_at)?
     })
 }
 
-/// A mask that selects every field, which is the default. Selecting `revision_number` in an update makes the server
+/// Returns the mask for an update that has none. It selects Mintmark's extensions only if the update sets one, so that
+/// SPIRE's clients and older releases do not reset them.
+#[must_use]
+pub fn default_update_mask(update: &types::Entry) -> types::EntryMask {
+    let has_key_type = !update.key_type.is_empty();
+    types::EntryMask {
+        key_type: has_key_type,
+        require_post_quantum: has_key_type || update.require_post_quantum,
+        ..FULL_ENTRY_MASK
+    }
+}
+
+/// A mask that selects every field. Selecting `revision_number` in an update makes the server
 /// check the entry's revision.
 pub const FULL_ENTRY_MASK: types::EntryMask = types::EntryMask {
     spiffe_id: true,
@@ -146,6 +159,8 @@ pub const FULL_ENTRY_MASK: types::EntryMask = types::EntryMask {
     hint: true,
     created_at: true,
     additional_attributes: true,
+    key_type: true,
+    require_post_quantum: true,
 };
 
 /// Moves the caller-settable fields that `mask` selects.
@@ -159,7 +174,7 @@ fn move_masked(to: &mut types::Entry, from: types::Entry, mask: &types::EntryMas
     }
     move_fields! {
         spiffe_id, parent_id, selectors, x509_svid_ttl, jwt_svid_ttl, federates_with, admin, downstream, expires_at,
-        dns_names, store_svid, hint, additional_attributes
+        dns_names, store_svid, hint, additional_attributes, key_type, require_post_quantum
     }
 }
 

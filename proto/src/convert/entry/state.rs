@@ -30,6 +30,8 @@ impl From<&RegistrationEntry> for pb::Entry {
             created_at_seconds: entry.created_at.unix_secs(),
             disable_x509_svid_prefetch: entry.disable_x509_svid_prefetch,
             jwt_svid_include_jti: entry.jwt_svid_include_jti,
+            key_type: entry.key_type.as_field().to_owned(),
+            require_post_quantum: entry.require_post_quantum,
         }
     }
 }
@@ -56,6 +58,8 @@ impl TryFrom<&pb::Entry> for RegistrationEntry {
             created_at: seconds("created_at_seconds", wire.created_at_seconds)?,
             disable_x509_svid_prefetch: wire.disable_x509_svid_prefetch,
             jwt_svid_include_jti: wire.jwt_svid_include_jti,
+            key_type: super::parse_key_type(&wire.key_type)?,
+            require_post_quantum: wire.require_post_quantum,
         })
     }
 }

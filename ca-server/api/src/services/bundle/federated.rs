@@ -98,6 +98,7 @@ fn merge(present: &Bundle, wanted: Bundle, mask: &types::BundleMask) -> Bundle {
     let mut merged = present.clone();
     if mask.x509_authorities {
         merged.x509 = wanted.x509;
+        merged.post_quantum = wanted.post_quantum;
     }
     if mask.jwt_authorities {
         merged.jwt = wanted.jwt;

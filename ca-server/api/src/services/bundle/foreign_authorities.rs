@@ -93,6 +93,12 @@ pub(in crate::services) fn append_command(
 }
 
 fn x509_authority(anchor: &BundleCertificate) -> Result<Authority, ApiError> {
+    if anchor.is_post_quantum() {
+        return Err(ApiError::invalid(
+            "x509_authorities",
+            "an ML-DSA root cannot be appended to the cluster's own bundle",
+        ));
+    }
     let certificate = Certificate::parse(&anchor.certificate)
         .map_err(|error| ApiError::invalid("x509_authorities", error))?;
     let validity = certificate.content.validity;

@@ -175,6 +175,7 @@ fn listed_fields(agent: &AttestedNode) -> AttestedNode {
         banned: agent.banned,
         attested_at_ms: agent.attested_at_ms,
         agent_version: agent.agent_version.clone(),
+        post_quantum: agent.post_quantum,
         ..AttestedNode::default()
     }
 }
@@ -238,7 +239,9 @@ fn recorded(view: &ScopedState<'_>, id: &SpiffeId, now: Timestamp) -> Option<wir
         host: node.host.clone(),
         last_seen_ms: node.last_issued_at_ms.max(node.attested_at_ms),
         connected: false,
+        agent_version: node.agent_version.clone(),
         streams: node.streams,
+        post_quantum: node.post_quantum,
         namesakes: namesakes.take(NAMES_MAX).collect(),
     })
 }

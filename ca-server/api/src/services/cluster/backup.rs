@@ -6,7 +6,7 @@ use std::pin::Pin;
 use futures_util::{Stream, StreamExt as _};
 use mintmark_access::Caller;
 use mintmark_access::proposer::Proposer;
-use mintmark_backup::age::AgeRecipient;
+use mintmark_backup::age::{AgeRecipient, check_not_mixed};
 use mintmark_backup::create::{BackupSource, CreateBackupError};
 use mintmark_backup::restore::denials::{
     DenialKind, DenialReplayStep, LostDenial, PendingDenials, Remedy, ReplayOutcome, has_entry,
@@ -42,8 +42,9 @@ pub async fn create_backup(
     let recipients = request.recipients.iter().map(|text| text.parse());
     let recipients: Result<Vec<AgeRecipient>, _> = recipients.collect();
     let recipients = recipients.map_err(|error| ApiError::invalid("recipients", error))?;
+    check_not_mixed(&recipients).map_err(|error| ApiError::invalid("recipients", error))?;
     let asked_for = Allowed::Backup(approval::CreateBackup {
-        recipients: recipients.iter().map(ToString::to_string).collect(),
+        recipients: recipients.iter().map(AgeRecipient::fingerprint).collect(),
     });
     let proposer = guard.authorize_once(proposer, asked_for).await?;
     let record_start = |body| async move { guard.propose(proposer, body, None).await.map(drop) };

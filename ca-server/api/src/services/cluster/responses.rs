@@ -2,6 +2,7 @@
 //! length.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use mintmark_access::ScopedState;
 use mintmark_consensus::{ClockState, RaftRole, RaftStatus};
@@ -15,7 +16,7 @@ use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
 use mintmark_proto::mintmark::state::v1::{AuthorityState, Server};
 use mintmark_queries::explain::NearMatch;
 use mintmark_signer::authority::statement::trust_domain_pin;
-use mintmark_state::{State, missing_acknowledgements};
+use mintmark_state::{PEER_KEY_LIFETIME, State, missing_acknowledgements, peer_key_created_at};
 
 use super::rotation_status::RotationView;
 use crate::cluster::witnesses;
@@ -109,7 +110,27 @@ impl LocalStatus {
     }
 }
 
-fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus) -> wire::Member {
+fn peer_key_status(state: &State, server: &Server) -> wire::PeerKey {
+    const GRACE: Duration = Duration::from_hours(24);
+    let last = server.peer_key_renewal.as_ref();
+    let created_at = peer_key_created_at(server);
+    let age = state.last_command_time().since(created_at);
+    let renewal_due = state.peer_key_step(server.node_id).is_some();
+    wire::PeerKey {
+        post_quantum: last
+            .is_some_and(|one| one.post_quantum && one.previous_spki_sha256.is_empty()),
+        created_at_ms: created_at.unix_millis(),
+        renewal_due,
+        renewal_overdue: renewal_due && age > PEER_KEY_LIFETIME + GRACE,
+    }
+}
+
+fn member_status(
+    state: &State,
+    server: &Server,
+    raft: &RaftStatus,
+    local_status: &LocalStatus,
+) -> wire::Member {
     let node_id = server.node_id;
     wire::Member {
         node_id,
@@ -118,6 +139,7 @@ fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus)
         api_address: server.api_address.clone(),
         voter: raft.voters.contains(&node_id),
         non_voter: server.non_voter,
+        peer_key: Some(peer_key_status(state, server)),
         replication: local_status.replication_to(node_id, raft),
         issuing: server.issuing,
         leaving: server.leaving,
@@ -139,7 +161,7 @@ pub(super) fn issuance_status(
     local_status: &LocalStatus,
 ) -> wire::Status {
     let members = state.servers();
-    let members = members.map(|server| member_status(server, raft, local_status));
+    let members = members.map(|server| member_status(state, server, raft, local_status));
     let ahead = state.last_command_time().since(local_status.now);
     let mut status = wire::Status {
         node_id: local_status.node_id,
@@ -194,6 +216,7 @@ pub(super) fn cluster_status(
         format: state.format_version(),
         understood_format: local_status.common_format_version.unwrap_or(0),
         rebirth: state.epoch_start().cloned(),
+        backup_post_quantum: state.is_last_backup_post_quantum(),
         backed_up_at_ms: state.last_backup_time().map_or(0, Timestamp::unix_millis),
         unconfirmed_emergencies: u32::try_from(unconfirmed).unwrap_or(u32::MAX),
         overdue_confirmations: u32::try_from(overdue).unwrap_or(u32::MAX),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use mintmark_access::proposer::Proposer;
 use mintmark_access::{Caller, Permit};
 use mintmark_governance::role::Permission;
-use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
+use mintmark_proto::convert::entry::default_update_mask;
 use mintmark_proto::mintmark::cluster::v1::check_entries_response as response;
 use mintmark_proto::mintmark::cluster::v1::other_change::Stage;
 use mintmark_proto::mintmark::cluster::v1::{CheckEntriesRequest, CheckEntriesResponse};
@@ -72,9 +72,10 @@ impl EntryService {
         let created = created.collect();
         let body = |entries| Body::CreateEntries(CreateEntries { entries });
         let mut outcomes = rehearsal.try_items(created, body).await?;
-        let updated = request.update.iter();
-        let updated =
-            updated.map(|bytes| self.updated(permit, &decode(bytes)?, Some(&FULL_ENTRY_MASK)));
+        let updated = request.update.iter().map(|bytes| {
+            let update = decode(bytes)?;
+            self.updated(permit, &update, Some(&default_update_mask(&update)))
+        });
         let updated = updated.collect();
         let body = |updates| Body::UpdateEntries(UpdateEntries { updates });
         outcomes.extend(rehearsal.try_items(updated, body).await?);
@@ -110,7 +111,6 @@ impl EntryService {
                     agents,
                 })
             });
-        let parents = parents.collect();
         let results = outcomes.iter().chain(&deletions).map(|outcome| {
             let types::Status { code, message } = outcome.status();
             response::Result { code, message }
@@ -118,7 +118,7 @@ impl EntryService {
         Ok(CheckEntriesResponse {
             results: results.collect(),
             other_results,
-            parents,
+            parents: parents.collect(),
             needs_approval: rehearsal.needs_approval,
             is_read_only: rehearsal.is_read_only,
         })

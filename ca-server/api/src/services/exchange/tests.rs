@@ -338,3 +338,32 @@ async fn an_entry_for_the_jobs_of_everybody_is_refused() {
     assert!(said.contains("MM-1382"), "{said}");
     assert!(said.contains("github:repository_id"), "{said}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_csr_with_the_wrong_key_type_does_not_use_the_token() {
+    let place = Box::pin(Place::new()).await;
+    let format = mintmark_state::FORMAT_NEWEST;
+    place
+        .server
+        .apply(command::Body::RaiseFormat(RaiseFormat { format }))
+        .await;
+    let entries = vec![Entry {
+        key_type: "ec-p384".to_owned(),
+        ..mintmark_state::testing::entry(
+            "build",
+            "/spire/issuer/github",
+            "/ci/build",
+            &["github:repository_id:8"],
+        )
+    }];
+    place
+        .server
+        .apply(command::Body::CreateEntries(CreateEntries { entries }))
+        .await;
+    let token = place.token(&json!({"repository_id": "8"}));
+    let key = KeyPair::generate().unwrap();
+    let refused = place.exchange(&key, &token, |_| {}).await.unwrap_err();
+    assert_eq!(refused.metadata().get(KEY_TYPE_HEADER).unwrap(), "ec-p384");
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    place.exchange(&key, &token, |_| {}).await.unwrap();
+}

@@ -34,8 +34,8 @@ const NONCE_LIFE: Duration = Duration::from_secs(30);
 /// Maximum outstanding nonces. The oldest is evicted first.
 const NONCES_MAX: usize = 10_000;
 const NONCE_BYTES: usize = 32;
-/// Maximum size of an agent's public key.
-const SPKI_MAX: usize = 1024;
+/// Maximum size of an agent's public key. An ML-DSA-65 key has 1,974 bytes.
+const SPKI_MAX: usize = 2048;
 
 /// Outstanding nonces of this server.
 #[derive(Debug, Default)]

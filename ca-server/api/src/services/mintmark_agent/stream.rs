@@ -216,6 +216,7 @@ impl Session {
         let served = ServedVersion {
             bundle_sequence: acknowledge.bundle_sequence,
             taint_cleared_up_to: position.filter(|_| acknowledge.holds_nothing_tainted),
+            post_quantum: self.stream_caller.is_post_quantum(),
         };
         let queue = &self.guard.acknowledgements;
         queue.record_from_stream(&self.agent.id, served, &self.begin);

@@ -136,5 +136,11 @@ fn intersection(
         created_at: old.created_at,
         disable_x509_svid_prefetch: old.disable_x509_svid_prefetch,
         jwt_svid_include_jti: old.jwt_svid_include_jti || new.jwt_svid_include_jti,
+        // The requirement is valid only with the key type that accompanies it.
+        key_type: match new.require_post_quantum {
+            true => new.key_type,
+            false => old.key_type,
+        },
+        require_post_quantum: old.require_post_quantum || new.require_post_quantum,
     })
 }

@@ -51,7 +51,9 @@ pub(super) fn changed_federation(denial: &LostDenial, state: &State) -> DenialRe
         managed_by: record.managed_by.clone(),
         ..PutFederation::default()
     });
-    if (&kept.x509, &kept.jwt, &kept.wit) == (&bundle.x509, &bundle.jwt, &bundle.wit) {
+    if (&kept.x509, &kept.jwt, &kept.wit) == (&bundle.x509, &bundle.jwt, &bundle.wit)
+        && kept.post_quantum == bundle.post_quantum
+    {
         return DenialReplayStep::Command(narrowing);
     }
     DenialReplayStep::NeedsOperator(vec![
@@ -63,10 +65,9 @@ pub(super) fn changed_federation(denial: &LostDenial, state: &State) -> DenialRe
 /// Returns true if the remaining authorities cannot authenticate the endpoint, or there is neither an endpoint nor an
 /// authority.
 fn is_useless(federation: &FederatedTrustDomain, kept: &Bundle) -> bool {
+    let has_no_root = kept.all_x509_authorities().next().is_none();
     match federation.endpoint() {
-        None => kept.x509.is_empty() && kept.jwt.is_empty() && kept.wit.is_empty(),
-        Some(_) => {
-            kept.x509.is_empty() && federation.endpoint_domain() == Some(federation.trust_domain())
-        }
+        None => has_no_root && kept.jwt.is_empty() && kept.wit.is_empty(),
+        Some(_) => has_no_root && federation.endpoint_domain() == Some(federation.trust_domain()),
     }
 }

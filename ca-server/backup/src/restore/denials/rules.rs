@@ -7,12 +7,14 @@ use mintmark_identity::duration::DurationText;
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
 use mintmark_proto::mintmark::audit::v1::Change;
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_proto::mintmark::raft::v1::{ChangeApprovalRule, ChangePolicy, ChangeSettings};
-use mintmark_proto::mintmark::state::v1::Settings;
+use mintmark_proto::mintmark::raft::v1::{
+    Actor, ChangeApprovalRule, ChangePolicy, ChangeSettings, Refusal,
+};
+use mintmark_proto::mintmark::state::v1::{PqMode, Settings};
 
 use super::{DenialReplayStep, LostDenial, Remedy};
 use mintmark_state::changes::values_after;
-use mintmark_state::{APPROVALS_MAX, State};
+use mintmark_state::{APPROVALS_MAX, FORMAT_POST_QUANTUM, State};
 
 /// Replaces a policy whose text is lost.
 pub(crate) const LOCKDOWN_POLICY: &str = r#"package mintmark
@@ -38,12 +40,21 @@ pub(super) fn turn_sign_in_off(state: &State) -> Option<Body> {
     Some(change_settings(settings))
 }
 
-/// Disables sign-in unless the event shows that the identity provider is unchanged, and reapplies any TTL reductions.
+/// Disables sign-in unless the event shows that the identity provider is unchanged, and reapplies any TTL reductions
+/// and a switch to `--pq full`.
 pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let (Some(change), Some(old)) = (&denial.change, state.settings()) else {
         return DenialReplayStep::withdraw(turn_sign_in_off(state));
     };
     let mut new = old.clone();
+    if value_after::<String>(change, "settings.pq").is_some_and(|mode| mode == "full") {
+        new.set_pq(PqMode::Full);
+        // A refusal would also undo the other changes.
+        let refusal = state.precheck_settings(&Actor::default(), &new).refusal();
+        if state.format_version() < FORMAT_POST_QUANTUM || refusal != Refusal::Unspecified {
+            new.pq = old.pq;
+        }
+    }
     let mut changed = change.fields.iter().filter(|one| one.unchanged.is_empty());
     if changed.any(|one| one.field.starts_with("oidc.")) {
         new.provider = None;

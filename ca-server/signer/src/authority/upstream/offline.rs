@@ -53,7 +53,7 @@ impl AuthorityRotation {
             .consensus
             .read(|state| Some((state.trust_domain()?.clone(), state.settings()?.clone())))
             .ok_or(RotationError::NotInitialized)?;
-        if settings.pq() == PqMode::Hybrid {
+        if settings.pq() != PqMode::Off {
             return Err(RotationError::Refused(
                 "a CSR cannot carry the ML-DSA key of a hybrid authority: use a disk or key-service upstream, or run \
                  `mintmark cluster settings --pq off`"

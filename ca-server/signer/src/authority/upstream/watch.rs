@@ -55,6 +55,15 @@ pub struct UpstreamStatus {
 }
 
 impl AuthorityRotation {
+    /// Returns true if this server is configured with an upstream or offline CA.
+    #[must_use]
+    pub fn has_upstream(&self) -> bool {
+        matches!(
+            self.0.upstream,
+            UpstreamSetting::Offline(_) | UpstreamSetting::Authority(_)
+        )
+    }
+
     #[must_use]
     pub fn upstream_status(&self) -> UpstreamStatus {
         *self.0.upstream_status.lock()
@@ -127,7 +136,7 @@ impl Situation {
                 needs_new_key: active.is_some_and(|one| {
                     state.may_authority_key_be_exposed(one) || state.should_replace_authority(one)
                 }),
-                hybrid: state.settings()?.pq() == PqMode::Hybrid,
+                hybrid: state.settings()?.pq() != PqMode::Off,
                 issuance_until: until_ms.map(Timestamp::from_unix_millis),
             };
             let is_supported = state.format_version() >= FORMAT_EPOCHS;

@@ -301,6 +301,8 @@ fn prepare_for(
         self_signed_authority(&domain, &key, serial, validity, &CaSubject::default()).unwrap();
     let authority = CaCertificate::parse(&certificate).unwrap();
     let resolved = ResolvedSubject {
+        key_type: None,
+        require_post_quantum: false,
         spiffe_id: SpiffeId::parse(WEB).unwrap(),
         validity: Validity::issued_at(now, Duration::from_secs(3_600)),
         dns_names: Vec::new(),

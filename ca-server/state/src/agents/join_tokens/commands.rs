@@ -17,6 +17,7 @@ use crate::core::command::{
 };
 use crate::core::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_NON_VOTERS};
 use crate::core::refusals::Decision;
+use crate::entries::commands::entries_format;
 
 impl ReplicatedCommand for CreateJoinToken {
     const APPLY: Apply<Self> = State::create_join_token;
@@ -27,7 +28,7 @@ impl ReplicatedCommand for CreateJoinToken {
             false => FORMAT_FIRST,
         };
         Rules {
-            min_format,
+            min_format: min_format.max(entries_format(self.alias_entry.iter())),
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Register),
             review: Review::Required(self),

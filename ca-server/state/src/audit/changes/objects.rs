@@ -55,6 +55,8 @@ pub fn entry_from_fields(
         hint: text("hint").unwrap_or_default(),
         disable_x509_svid_prefetch: flag("disable_x509_svid_prefetch"),
         jwt_svid_include_jti: flag("jwt_svid_include_jti"),
+        key_type: text("key_type").unwrap_or_default(),
+        require_post_quantum: flag("require_post_quantum"),
     })
 }
 

@@ -3,7 +3,7 @@
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, InitializeCluster};
-use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
+use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings};
 use mintmark_records::settings::recorded_key_values;
 
 use super::keeps_for_a_time;
@@ -15,7 +15,8 @@ use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
 use crate::core::format::{
-    FORMAT_AUDIT_ARCHIVE, FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_RELEASE_0_3,
+    FORMAT_AUDIT_ARCHIVE, FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_POST_QUANTUM,
+    FORMAT_RELEASE_0_3,
 };
 use crate::core::refusals::Decision;
 
@@ -79,7 +80,9 @@ impl ReviewedCommand for ChangeSettings {
 
 /// Returns the earliest format that supports all of these settings.
 fn settings_format(settings: &Settings) -> u32 {
-    if settings.keep_local_seconds != 0 || settings.drop_unarchived {
+    if settings.pq() == PqMode::Full {
+        FORMAT_POST_QUANTUM
+    } else if settings.keep_local_seconds != 0 || settings.drop_unarchived {
         FORMAT_AUDIT_ARCHIVE
     } else if settings.jwt_key() != JwtKey::ShortLived || settings.jwt_key_life_seconds != 0 {
         FORMAT_RELEASE_0_3

@@ -4,7 +4,7 @@
 //! request was opened and still has it. The signature is valid only for this request, and must be made either with the
 //! session key of a recent sign-in or by an authenticator with user verification.
 
-use mintmark_governance::approval::{RequestId, verify_approval};
+use mintmark_governance::approval::{RequestId, logged_key_and_signature, verify_approval};
 use mintmark_governance::grant::Grant;
 use mintmark_governance::operator::Operator;
 use mintmark_governance::role::Permission;
@@ -23,11 +23,13 @@ use super::{decode_action, is_person};
 use crate::State;
 use crate::cluster::epoch::EpochHistory;
 use crate::core::apply_context::ApplyContext;
+use crate::core::format::FORMAT_POST_QUANTUM;
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::operators::{Operators, operator_selectors};
 
 /// Maximum length of a public key or a signature in bytes.
 const KEY_BYTES_MAX: usize = 128;
+const POST_QUANTUM_KEY_BYTES_MAX: usize = 4_096;
 
 impl Operators {
     /// Returns the signed-in user who sent the command. Fails for tools and other actors.
@@ -117,7 +119,11 @@ impl State {
         }
         self.epochs.check_recent_sign_in(operator, now, request)?;
         check_first_approval(request, &actor.spiffe_id)?;
-        let is_short = body.public_key.len().max(body.signature.len()) <= KEY_BYTES_MAX;
+        let length_max = match self.format_version() >= FORMAT_POST_QUANTUM {
+            true => POST_QUANTUM_KEY_BYTES_MAX,
+            false => KEY_BYTES_MAX,
+        };
+        let is_short = body.public_key.len().max(body.signature.len()) <= length_max;
         let is_of_session =
             is_short && operator.session_key_sha256 == Some(spki_sha256(&body.public_key));
         let action = self.action_sha256(request);
@@ -164,8 +170,8 @@ impl State {
             false => "request.approve",
         };
         let leaf_index = self.append_request_leaf(context, leaf, id, |change| {
-            change.public_key.clone_from(&approval.public_key);
-            change.signature.clone_from(&approval.signature);
+            [change.public_key, change.signature] =
+                logged_key_and_signature(&approval.public_key, &approval.signature);
         });
         let Some(request) = self.approvals.requests.get_mut(id) else {
             return;

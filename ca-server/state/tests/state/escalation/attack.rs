@@ -216,6 +216,8 @@ impl Attack {
             | Body::DropDataKeys(_)
             | Body::ReplaceTrustDomainKey(_)
             | Body::ConfirmTrustDomainKey(_)
+            | Body::RenewPeerKey(_)
+            | Body::RetirePeerKey(_)
             | Body::PutOperator(_)
             | Body::EnableGovernance(_)
             | Body::RecordCosignatures(_)

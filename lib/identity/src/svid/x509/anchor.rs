@@ -45,6 +45,16 @@ pub enum AnchorError {
     InvalidAlternativeKey(#[from] HybridError),
 }
 
+impl AnchorError {
+    pub(crate) const fn is_unsupported_algorithm(&self) -> bool {
+        matches!(
+            self,
+            Self::PublicKey(JwkError::InvalidSpki | JwkError::UnknownCurve)
+                | Self::InvalidAlternativeKey(HybridError::UnknownAlgorithm)
+        )
+    }
+}
+
 /// Checks that a certificate is marked as a CA. A missing keyUsage is accepted, since older non-SPIFFE roots have none
 /// (RFC 5280 section 6.1.4 (n)).
 ///
@@ -70,7 +80,8 @@ pub fn check_anchor(certificate: &[u8]) -> Result<(Jwk, String), AnchorError> {
     let certificate = Certificate::parse(certificate)?;
     check_signing_certificate(&certificate.content)?;
     alternative_spki(&certificate.parts.tbs)?;
-    let public_key = Jwk::from_spki(certificate.parts.tbs.spki).map_err(AnchorError::PublicKey)?;
+    let public_key =
+        Jwk::from_anchor_spki(certificate.parts.tbs.spki).map_err(AnchorError::PublicKey)?;
     Ok((public_key, hex::encode(key_id_of(&certificate))))
 }
 

@@ -191,6 +191,22 @@ pub fn self_signed_authority(
     Ok(prepare_root(trust_domain, spki, alternative, serial, validity, subject)?.sign(key)?)
 }
 
+/// Creates the pure ML-DSA-65 root of an authority (RFC 9881). `serial` must differ from that of the classical
+/// certificate, because it makes the subject unique.
+///
+/// # Errors
+/// Fails if `key` has no key for such a root, or with any other [`SelfSignError`].
+pub fn post_quantum_authority(
+    trust_domain: &TrustDomain,
+    key: &AuthorityKey,
+    serial: Serial,
+    validity: Validity,
+    subject: &CaSubject,
+) -> Result<Vec<u8>, SelfSignError> {
+    let spki = key.post_quantum().ok_or(SignError::WrongKey)?.spki_der();
+    Ok(prepare_root(trust_domain, spki, None, serial, validity, subject)?.sign(key)?)
+}
+
 /// Prepares a self-signed CA certificate for keys that may be stored elsewhere.
 ///
 /// # Errors

@@ -18,7 +18,7 @@ use super::structure::{
 };
 use crate::key_manager::spki_sha256;
 
-/// Maximum size of a CSR. Typical CSRs are only a few hundred bytes.
+/// Maximum size of a CSR. An ECDSA CSR has a few hundred bytes, and an ML-DSA-65 CSR about 5,400.
 pub const CSR_BYTES_MAX: usize = 16 * 1_024;
 
 /// Maximum number of attributes. More indicate abuse.
@@ -26,6 +26,9 @@ pub const ATTRIBUTES_MAX: usize = 16;
 
 /// The RSA key sizes that can be certified, in bits. Larger keys make every handshake expensive for the peer.
 pub const ALLOWED_RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=4_096;
+
+/// Size of an ML-DSA-65 public key (FIPS 204 table 2).
+const ML_DSA_65_KEY_BYTES: usize = 1_952;
 
 const EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.9.14");
 
@@ -43,6 +46,7 @@ static SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     algorithms::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
     algorithms::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
     algorithms::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
+    algorithms::ML_DSA_65,
 ];
 
 /// The reason why a public key cannot be certified.
@@ -53,7 +57,7 @@ pub enum KeyNotAllowed {
     #[error("public key is malformed")]
     Malformed,
     /// The key type is not supported. Ed25519, for example, is rejected because Envoy cannot use it.
-    #[error("public key must be ECDSA P-256, ECDSA P-384 or RSA")]
+    #[error("public key must be ECDSA P-256, ECDSA P-384, RSA or ML-DSA-65")]
     UnsupportedAlgorithm,
     /// An RSA key is too small or too large.
     #[error("RSA key has {bits} bits; 2048 to 4096 are allowed")]
@@ -78,6 +82,8 @@ pub enum AllowedKeyType {
         /// The size of the modulus in bits.
         bits: usize,
     },
+    /// ML-DSA-65 (RFC 9881).
+    MlDsa65,
 }
 
 impl AllowedKeyType {
@@ -100,6 +106,11 @@ impl AllowedKeyType {
             point(96).map(|()| Self::EcP384)
         } else if is(alg_id::RSA_ENCRYPTION) {
             rsa(parts.key)
+        } else if is(alg_id::ML_DSA_65) {
+            let is_whole = parts.key.len() == ML_DSA_65_KEY_BYTES;
+            is_whole
+                .then_some(Self::MlDsa65)
+                .ok_or(KeyNotAllowed::Malformed)
         } else {
             Err(KeyNotAllowed::UnsupportedAlgorithm)
         }

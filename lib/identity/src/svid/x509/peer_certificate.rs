@@ -90,6 +90,13 @@ pub fn prepare_peer_certificate(
     prepare_leaf(&request, trust_domain_certificate)
 }
 
+/// Returns how often the server had renewed its key when this certificate was issued.
+#[must_use]
+pub fn peer_key_generation(certificate: &Certificate<'_>) -> u32 {
+    let serial = format!("{:0>32}", certificate.content.serial);
+    serial.parse().map_or(0, Serial::peer_generation)
+}
+
 /// A verified peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedPeer {
@@ -97,6 +104,8 @@ pub struct VerifiedPeer {
     pub name: PeerName,
     /// The peer's key, as a DER SubjectPublicKeyInfo.
     pub public_key_spki: Vec<u8>,
+    /// See [`peer_key_generation`].
+    pub generation: u32,
     /// The intersection of all the certificates' validity periods. During this period, verifying the same chain against
     /// the same trust-domain keys always yields the same result.
     pub validity: Validity,
@@ -161,6 +170,7 @@ pub fn verify_peer_certificate(
     Ok(VerifiedPeer {
         name,
         public_key_spki: verified.public_key_spki,
+        generation: peer_key_generation(&leaf),
         validity: anchors.fold(validity, Validity::intersection),
     })
 }

@@ -26,6 +26,7 @@ use super::structure::{
 use super::subject::{CaSubject, LeafSubject};
 use crate::authority_key::AuthorityKey;
 use crate::entry::{DNS_NAMES_MAX, is_dns_name};
+use crate::hybrid::AlternativeAlgorithm;
 use crate::hybrid::pretbs::{pre_tbs_certificate, with_extension, without_alternative_signature};
 use crate::hybrid::verify::{HybridError, verify_alternative};
 use crate::key_manager::{KeyAlgorithm, KeyError, SignatureError, SigningKey};
@@ -33,7 +34,7 @@ use crate::spiffe_id::SpiffeId;
 use crate::trust_domain::TrustDomain;
 use crate::validity::Validity;
 
-/// Upper bound on the size of a native signature plus the framing of both signatures.
+/// Upper bound on the size of a classical signature plus the framing of both signatures.
 const SIGNATURE_OVERHEAD_MAX: usize = 1_024;
 
 /// The contents of an X.509-SVID. All fields come from the issuer's records, except for the public key, for which the
@@ -277,7 +278,13 @@ impl PreparedTbs {
         let alternative = draft
             .alternative_algorithm
             .map_or(0, |one| one.signature_length());
-        let signatures = alternative.saturating_add(SIGNATURE_OVERHEAD_MAX);
+        let native = match draft.native_algorithm {
+            KeyAlgorithm::MlDsa65 => AlternativeAlgorithm::MlDsa65.signature_length(),
+            _ => 0,
+        };
+        let signatures = alternative
+            .saturating_add(native)
+            .saturating_add(SIGNATURE_OVERHEAD_MAX);
         if tbs.len().saturating_add(signatures) > CERTIFICATE_BYTES_MAX {
             return Err(ProfileError::TooLarge);
         }
@@ -317,7 +324,8 @@ impl PreparedTbs {
     /// Returns [`SignError::WrongKey`] if the key belongs to a different authority. Any other error indicates a fault
     /// in the key, the library or memory.
     pub fn sign(self, key: &AuthorityKey) -> Result<Vec<u8>, SignError> {
-        self.sign_with_keys(key.native(), key.alternative())
+        let (native, alternative) = key.keys_for(self.native);
+        self.sign_with_keys(native, alternative)
     }
 
     /// Signs without verifying the native signature, for callers that go on to verify the whole chain as a relying
@@ -326,7 +334,8 @@ impl PreparedTbs {
     /// # Errors
     /// As for [`PreparedTbs::sign`].
     pub fn sign_without_native_check(self, key: &AuthorityKey) -> Result<Vec<u8>, SignError> {
-        let (certificate, prepared) = self.sign_unchecked(key.native(), key.alternative())?;
+        let (native, alternative) = key.keys_for(self.native);
+        let (certificate, prepared) = self.sign_unchecked(native, alternative)?;
         prepared.check_content(&certificate)?;
         Ok(certificate)
     }

@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use der::asn1::{BitString, ObjectIdentifier};
 use der::{Encode as _, Tag, TagNumber};
+use rustls_pki_types::alg_id;
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages};
 use x509_cert::time::Time;
 
@@ -131,11 +132,25 @@ fn time(at: Timestamp) -> der::Result<Time> {
     Ok(Time::from(date))
 }
 
-/// The key usage and basic constraints extensions, which are identical in all leaves.
-static LEAF_USAGE_EXTENSIONS: LazyLock<der::Result<Vec<u8>>> = LazyLock::new(|| {
-    // Only digitalSignature. SPIRE adds keyEncipherment, which RFC 8813 forbids for EC keys, and keyAgreement, which
-    // only static Diffie-Hellman needs.
-    let usage = KeyUsage(KeyUsages::DigitalSignature.into());
+/// The key usage and basic constraints extensions, which are identical in all leaves except those with RSA keys.
+static LEAF_USAGE_EXTENSIONS: LazyLock<der::Result<Vec<u8>>> =
+    LazyLock::new(|| leaf_usage_extensions(false));
+
+fn is_rsa(spki: &[u8]) -> bool {
+    PublicKeyParts::parse(spki).is_ok_and(|key| key.has_algorithm(&alg_id::RSA_ENCRYPTION))
+}
+
+/// RSA key transport in TLS 1.2 needs keyEncipherment, which RFC 8813 and RFC 9881 forbid for EC and ML-DSA keys. SPIRE
+/// also sets keyAgreement, which only static Diffie-Hellman needs.
+fn leaf_key_usage(is_rsa: bool) -> KeyUsage {
+    KeyUsage(match is_rsa {
+        true => KeyUsages::DigitalSignature | KeyUsages::KeyEncipherment,
+        false => KeyUsages::DigitalSignature.into(),
+    })
+}
+
+fn leaf_usage_extensions(is_rsa: bool) -> der::Result<Vec<u8>> {
+    let usage = leaf_key_usage(is_rsa);
     let roles = ExtendedKeyUsage(vec![SERVER_AUTH, CLIENT_AUTH]);
     Ok([
         critical_extension(KEY_USAGE, &usage.to_der()?)?,
@@ -143,7 +158,7 @@ static LEAF_USAGE_EXTENSIONS: LazyLock<der::Result<Vec<u8>>> = LazyLock::new(|| 
         basic_constraints_extension(false)?,
     ]
     .concat())
-});
+}
 
 fn basic_constraints_extension(is_ca: bool) -> der::Result<Vec<u8>> {
     let constraints = BasicConstraints {
@@ -163,6 +178,9 @@ fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
             let usage = KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign);
             list.push(basic_constraints_extension(true)?);
             list.push(critical_extension(KEY_USAGE, &usage.to_der()?)?);
+        }
+        CertificateProfile::Leaf { .. } if is_rsa(draft.spki) => {
+            list.push(leaf_usage_extensions(true)?)
         }
         CertificateProfile::Leaf { .. } => list.push(LEAF_USAGE_EXTENSIONS.clone()?),
     }
@@ -317,8 +335,8 @@ fn lint_usage(
             let roles = [SERVER_AUTH, CLIENT_AUTH];
             rule(!content.is_ca(), "leaf has no cA")?;
             rule(
-                usage == Some(KeyUsages::DigitalSignature.into()),
-                "leaf's keyUsage is digitalSignature",
+                usage == Some(leaf_key_usage(is_rsa(parts.spki)).0),
+                "leaf's keyUsage matches its key type",
             )?;
             rule(
                 content.extended_key_usage.as_deref() == Some(&roles),

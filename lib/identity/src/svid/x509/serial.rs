@@ -11,6 +11,9 @@ use der::asn1::UintRef;
 
 use crate::entropy::{Entropy, draw_bytes};
 
+/// No serial number from [`Serial::draw`] starts with these bytes.
+const RENEWED_PEER_PREFIX: u32 = 0x0100_0000;
+
 /// The serial number of an issued certificate, with 126 random bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Serial([u8; 16]);
@@ -31,6 +34,26 @@ impl Serial {
         head.fill(first & 0x3f | 0x40);
         tail.copy_from_slice(&rest);
         Self(bytes)
+    }
+
+    /// Generates the serial number of a peer certificate, which carries the generation of a renewed key.
+    #[must_use]
+    pub fn draw_for_peer(generation: u32, entropy: &dyn Entropy) -> Self {
+        let Self(mut bytes) = Self::draw(entropy);
+        if generation > 0 {
+            bytes[..4].copy_from_slice(&RENEWED_PEER_PREFIX.to_be_bytes());
+            bytes[4..8].copy_from_slice(&generation.to_be_bytes());
+        }
+        Self(bytes)
+    }
+
+    /// Returns the generation that was passed to [`Self::draw_for_peer`].
+    pub(super) fn peer_generation(self) -> u32 {
+        let [a, b, c, d, e, f, g, h, ..] = self.0;
+        match u32::from_be_bytes([a, b, c, d]) {
+            RENEWED_PEER_PREFIX => u32::from_be_bytes([e, f, g, h]),
+            _ => 0,
+        }
     }
 
     /// Restores a previously generated serial number.

@@ -181,6 +181,9 @@ pub enum X509SvidError {
         /// The ID that the issuer claims.
         id: String,
     },
+    /// A classical key below an ML-DSA root would let a quantum attacker authenticate under that root.
+    #[error("certificate chain ends at an ML-DSA root, but contains a key of another type")]
+    ClassicalKeyUnderPostQuantumRoot,
     /// The path violates another rule of RFC 5280.
     #[error("certificate path is invalid: {0}")]
     InvalidCertificatePath(String),

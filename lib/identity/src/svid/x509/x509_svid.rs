@@ -118,6 +118,13 @@ impl X509Svid {
         &self.certified.cert
     }
 
+    /// Returns true if the key is an ML-DSA-65 key.
+    #[must_use]
+    pub fn is_post_quantum(&self) -> bool {
+        let schemes = [rustls::SignatureScheme::ML_DSA_65];
+        self.certified.key.choose_scheme(&schemes).is_some()
+    }
+
     /// Returns the PKCS#8 private key.
     #[must_use]
     pub const fn private_key(&self) -> &SecretBytes {

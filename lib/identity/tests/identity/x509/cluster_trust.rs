@@ -2,12 +2,21 @@
 
 use std::sync::Arc;
 
+use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::clock::ManualClock;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
-use mintmark_identity::key_manager::SigningKey;
-use mintmark_identity::svid::x509::{Usage, VerifiedX509Svid, X509SvidError};
-use mintmark_identity::tls::{Authorizer, ClusterAuthoritiesPolicy, tls_client_config};
-use rustls::{CertificateError, Error};
+use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
+use mintmark_identity::svid::x509::authority::post_quantum_authority;
+use mintmark_identity::svid::x509::{
+    CaCertificate, CaSubject, Usage, VerifiedX509Svid, X509Svid, X509SvidError,
+};
+use mintmark_identity::tls::{
+    Authorizer, ClusterAuthoritiesPolicy, SvidSource, crypto_provider, public_server_config,
+    server_certificate_resolver, tls_client_config,
+};
+use mintmark_identity::validity::Validity;
+use rustls::crypto::aws_lc_rs::kx_group::X25519;
+use rustls::{CertificateError, Error, ServerConfig};
 
 use crate::x509::handshake::{any_server, handshake};
 use crate::x509::pki::*;
@@ -139,4 +148,91 @@ fn a_server_with_a_certificate_of_another_authority_is_a_stranger() {
     let refused = handshake(client, server(&theirs)).err();
     let stranger = Error::InvalidCertificate(CertificateError::UnknownIssuer);
     assert_eq!(refused, Some(stranger));
+}
+
+#[derive(Debug)]
+struct ServerSvids(Arc<X509Svid>, Option<Arc<X509Svid>>);
+
+impl SvidSource for ServerSvids {
+    fn svid(&self) -> Option<Arc<X509Svid>> {
+        Some(Arc::clone(&self.0))
+    }
+
+    fn post_quantum_svid(&self) -> Option<Arc<X509Svid>> {
+        self.1.clone()
+    }
+}
+
+#[test]
+fn a_post_quantum_client_accepts_nothing_classical_and_other_clients_get_the_classical_svid() {
+    let key = AuthorityKey::generate(true)
+        .unwrap()
+        .with_post_quantum_key()
+        .unwrap();
+    let validity = Validity::issued_at(NOW, DAY);
+    let mut authority = Authority::with_key("example.org", key, validity);
+    let (ec, ml_dsa) = (p256(), SigningKey::generate(KeyAlgorithm::MlDsa65).unwrap());
+    let classical = svid(&[&authority.issue("/spire/server", &ec)], &ec);
+    let under_classical_root = svid(
+        &[&Forge::leaf(ANN, &ml_dsa).sign_hybrid_by(&authority)],
+        &ml_dsa,
+    );
+    let mut bundle = authority.bundle();
+    let root = post_quantum_authority(
+        &authority.trust_domain,
+        &authority.key,
+        serial(),
+        validity,
+        &CaSubject::default(),
+    );
+    authority.certificate = CaCertificate::parse(&root.unwrap()).unwrap();
+    bundle.add_x509_authority(authority.anchor());
+    let post_quantum = svid(&[&authority.issue("/spire/server", &ml_dsa)], &ml_dsa);
+
+    let clock = || Arc::new(ManualClock::new(NOW));
+    let resolver = |second: Option<&Arc<X509Svid>>| {
+        server_certificate_resolver(Arc::new(ServerSvids(
+            Arc::clone(&classical),
+            second.cloned(),
+        )))
+    };
+    let server = |second| public_server_config(clock(), resolver(second)).unwrap();
+    let presented = |trust: &ClusterAuthorities, server| {
+        let servers = ClusterAuthoritiesPolicy {
+            trust: Arc::new(Arc::new(trust.clone())),
+            authorizer: Authorizer::any(),
+        };
+        let done = handshake(tls_client_config(clock(), servers).unwrap(), server);
+        done.map(|done| done.client.peer_certificates().unwrap().to_vec())
+    };
+    let by_roots = ClusterAuthorities::trusting_whole_bundle(Arc::new(bundle.post_quantum_only()));
+    let lenient = ClusterAuthorities::trusting_whole_bundle(Arc::new(bundle));
+    assert_eq!(
+        presented(&lenient, server(Some(&post_quantum))).unwrap(),
+        classical.chain()
+    );
+    let mut x25519 = crypto_provider();
+    Arc::make_mut(&mut x25519).kx_groups = vec![X25519];
+    let x25519 = ServerConfig::builder_with_provider(x25519)
+        .with_safe_default_protocol_versions()
+        .unwrap();
+    let x25519 = x25519
+        .with_no_client_auth()
+        .with_cert_resolver(resolver(Some(&post_quantum)));
+    let strict = lenient.with_post_quantum(true);
+    assert!(strict.verify(classical.chain(), NOW, Usage::Client).is_ok());
+    for trust in [&strict, &by_roots] {
+        assert_eq!(
+            presented(trust, server(Some(&post_quantum))).unwrap(),
+            post_quantum.chain()
+        );
+        for server in [
+            server(None),
+            server(Some(&under_classical_root)),
+            x25519.clone(),
+        ] {
+            assert!(presented(trust, server).is_err());
+        }
+        assert!(trust.verify(classical.chain(), NOW, Usage::Server).is_err());
+    }
 }

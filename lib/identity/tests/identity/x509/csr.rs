@@ -317,13 +317,13 @@ fn points_must_be_whole_and_on_the_curve() {
 }
 
 #[test]
-fn a_request_signed_by_an_ml_dsa_key_is_refused_for_its_key() {
-    let key = SigningKey::generate(KeyAlgorithm::MlDsa65).unwrap();
-    let verdict = VerifiedCsr::verify(&Forgery::new(&key).sign(&key));
-    assert_eq!(
-        verdict.unwrap_err(),
-        CsrError::Key(KeyNotAllowed::UnsupportedAlgorithm)
-    );
+fn an_ml_dsa_request_needs_a_signature_by_its_own_key() {
+    let [key, other] = [(); 2].map(|()| SigningKey::generate(KeyAlgorithm::MlDsa65).unwrap());
+    let mut request = Forgery::new(&key);
+    request.algorithm = hex::decode("300b0609608648016503040312").unwrap();
+    let verify = |signer| VerifiedCsr::verify(&request.sign(signer)).map(|csr| csr.key_type());
+    assert_eq!(verify(&key), Ok(AllowedKeyType::MlDsa65));
+    assert_eq!(verify(&other), Err(CsrError::Signature));
 }
 
 proptest! {

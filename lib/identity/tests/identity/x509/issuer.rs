@@ -405,14 +405,15 @@ fn keys_that_may_not_be_certified_are_refused_when_a_leaf_is_prepared() {
         ProfileError::ReusesAuthorityKey,
         "else the leaf's owner were the authority"
     );
-    for kind in [KeyAlgorithm::Ed25519, KeyAlgorithm::MlDsa65] {
-        request.public_key_spki = SigningKey::generate(kind).unwrap().spki_der().to_vec();
-        let error = prepare_leaf(&request, &authority.certificate).unwrap_err();
-        assert_eq!(
-            error,
-            ProfileError::PublicKey(KeyNotAllowed::UnsupportedAlgorithm)
-        );
-    }
+    request.public_key_spki = SigningKey::generate(KeyAlgorithm::Ed25519)
+        .unwrap()
+        .spki_der()
+        .to_vec();
+    let error = prepare_leaf(&request, &authority.certificate).unwrap_err();
+    assert_eq!(
+        error,
+        ProfileError::PublicKey(KeyNotAllowed::UnsupportedAlgorithm)
+    );
     request.public_key_spki.push(0);
     let error = prepare_leaf(&request, &authority.certificate).unwrap_err();
     assert_eq!(error, ProfileError::PublicKey(KeyNotAllowed::Malformed));

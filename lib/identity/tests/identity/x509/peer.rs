@@ -199,6 +199,11 @@ fn peers_meet_in_tls_and_others_do_not() {
         let source = Arc::new(Arc::clone(&anchors));
         peer_client_config(clock(), Arc::new(identity), source, authorizer).unwrap()
     };
+    let configs = (client(identity(2), Authorizer::any()), server());
+    for provider in [configs.0.crypto_provider(), configs.1.crypto_provider()] {
+        let groups: Vec<_> = provider.kx_groups.iter().map(|one| one.name()).collect();
+        assert_eq!(groups, [rustls::NamedGroup::X25519MLKEM768]);
+    }
     let first = peer(1).spiffe_id().unwrap();
     let both = handshake(client(identity(2), Authorizer::exactly(first)), server()).unwrap();
     let seen = both.server.peer_certificates().unwrap();

@@ -1,19 +1,27 @@
 //! Changes that the log does not describe completely, with logs of each format that a release wrote.
 
+use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::bundle::{Bundle, BundleCertificate};
+use mintmark_identity::entropy::SeededEntropy;
 use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::svid::x509::authority::post_quantum_authority;
+use mintmark_identity::svid::x509::{CaSubject, Serial};
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
+use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
 use mintmark_proto::mintmark::raft::v1::update_entries::Update;
 use mintmark_proto::mintmark::raft::v1::{
     AttestNode, ChangeApprovalRule, ChangePolicy, ChangeSettings, CreateJoinToken,
-    EnableGovernance, RaiseFormat, RecordBundleFetch, UpdateEntries,
+    EnableGovernance, PrepareAuthority, RaiseFormat, RecordBundleFetch, UpdateEntries,
 };
-use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Provider, Settings};
+use mintmark_proto::mintmark::state::v1::{
+    AuthorityKind, Entry, JoinToken, PqMode, Provider, Settings,
+};
 
 use super::*;
 use crate::restore::denials::rules::LOCKDOWN_POLICY;
-use mintmark_state::APPROVALS_MAX;
+use mintmark_state::{APPROVALS_MAX, FORMAT_POST_QUANTUM, authority_validity};
 
 const FORMATS: [u32; 3] = [4, 5, FORMAT_GUARDS];
 const AGENT: &str = "/spire/agent/test/a";
@@ -179,6 +187,72 @@ fn a_narrowed_entry_stays_narrowed_or_is_withdrawn_if_the_log_does_not_say_how()
             assert_eq!(restore_changed_web(format, change), expected, "{format}");
         }
     }
+}
+
+fn enable_post_quantum(cluster: &mut TestCluster) {
+    let mut settings = cluster.state.settings().unwrap().clone();
+    settings.set_pq(PqMode::Full);
+    let change = ChangeSettings {
+        settings: Some(settings),
+        expected_revision: 0,
+    };
+    cluster.accept(local_actor(), Body::ChangeSettings(change));
+    let mut authority = cluster.authority("x1", AuthorityKind::X509, 2);
+    let key = AuthorityKey::generate(true).and_then(AuthorityKey::with_post_quantum_key);
+    let domain = cluster.state.trust_domain().unwrap();
+    let serial = Serial::draw(&SeededEntropy::new(1));
+    let exact = authority_validity(&authority);
+    let validity = Validity {
+        not_before: exact.not_before.floor_to_second(),
+        not_after: exact.not_after.floor_to_second(),
+    };
+    let root = post_quantum_authority(
+        domain,
+        &key.unwrap(),
+        serial,
+        validity,
+        &CaSubject::default(),
+    );
+    (authority.hybrid, authority.post_quantum_certificate) = (true, root.unwrap());
+    let prepare = Body::PrepareAuthority(PrepareAuthority {
+        authority: Some(authority),
+        ..PrepareAuthority::default()
+    });
+    for body in [prepare, prove_authority("x1", 1), publish_authority("x1")] {
+        cluster.accept(server_actor(1), body);
+    }
+    cluster.accept(local_actor(), activate("x1", Ground::Operator));
+}
+
+#[test]
+fn a_restore_never_drops_the_post_quantum_requirement() {
+    let mut classical = cluster_in(FORMAT_POST_QUANTUM);
+    classical.create(web());
+    let mut full = classical.clone();
+    enable_post_quantum(&mut full);
+    let mut required = full.clone();
+    update(
+        &mut required,
+        Entry {
+            key_type: "ml-dsa-65".to_owned(),
+            require_post_quantum: true,
+            ..web()
+        },
+    );
+    let mut relaxed = required.clone();
+    update(&mut relaxed, web());
+    for (old, now) in [
+        (&full, &required),
+        (&required, &required),
+        (&required, &relaxed),
+    ] {
+        let entry = stored_web(&restore(old, now).0).unwrap();
+        assert!(entry.require_post_quantum && entry.key_type.is_post_quantum());
+    }
+    // This backup has no ML-DSA authority, so the entry cannot be narrowed.
+    let (restored, manual) = restore(&classical, &required);
+    assert_eq!(stored_web(&restored), None);
+    assert!(remedies(&manual).contains(&Remedy::Withdrawn));
 }
 
 #[test]

@@ -16,12 +16,12 @@ use super::{Usage, VerifiedX509Svid, X509SvidError};
 use crate::bundle::{Bundle, BundleCertificate};
 use crate::clock::Timestamp;
 use crate::cluster_trust::{CertificateHash, certificate_hash};
-use crate::hybrid::HybridError;
 use crate::hybrid::verify::{alternative_spki, verify_path};
+use crate::hybrid::{AlternativeAlgorithm, HybridError};
 use crate::spiffe_id::SpiffeId;
 use crate::svid::x509::anchor::{check_signing_certificate, key_id_of};
 use crate::svid::x509::certificate::Certificate;
-use crate::svid::x509::structure::CertificateParts;
+use crate::svid::x509::structure::{CertificateParts, PublicKeyParts};
 use crate::trust_domain::TrustDomain;
 use crate::validity::Validity;
 
@@ -76,7 +76,7 @@ impl<'a> PathAnchor<'a> {
     pub(crate) fn from_bundle(bundle: &'a Bundle) -> Vec<Self> {
         let parse =
             |anchor: &'a BundleCertificate| Self::parse(&anchor.certificate, anchor.tainted);
-        bundle.x509.iter().filter_map(parse).collect()
+        bundle.all_x509_authorities().filter_map(parse).collect()
     }
 
     pub(crate) fn validity(&self) -> Validity {
@@ -304,7 +304,11 @@ fn check_path(
         .iter()
         .filter(|other| other.has_same_name_and_key(anchor));
     let spkis: Vec<&[u8]> = twins.filter_map(|twin| twin.alternative_spki).collect();
-    if requirements.require_hybrid && spkis.is_empty() {
+    let is_post_quantum = has_ml_dsa_key(&anchor.certificate);
+    if is_post_quantum && !(has_ml_dsa_key(leaf) && intermediates.iter().all(has_ml_dsa_key)) {
+        return Err(X509SvidError::ClassicalKeyUnderPostQuantumRoot);
+    }
+    if requirements.require_hybrid && spkis.is_empty() && !is_post_quantum {
         return Err(HybridError::AnchorWithoutKey.into());
     }
     let mut downwards: Vec<_> = intermediates.iter().rev().map(|cert| &cert.parts).collect();
@@ -318,6 +322,11 @@ fn check_path(
         authority_id,
         anchor_id: anchor.id(),
     })
+}
+
+fn has_ml_dsa_key(certificate: &Certificate<'_>) -> bool {
+    let key = PublicKeyParts::parse(certificate.parts.tbs.spki);
+    key.is_ok_and(|key| AlternativeAlgorithm::from_algorithm_identifier(key.algorithm).is_some())
 }
 
 impl ExtendedKeyUsageValidator for Usage {

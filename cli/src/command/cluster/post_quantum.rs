@@ -1,0 +1,86 @@
+//! The notes that `mintmark cluster settings` prints when it enters or leaves `--pq full`.
+
+use mintmark_cli_common::summary::summarize;
+use mintmark_client::notice::print_note;
+use mintmark_doctor::checks::agents::fetch_agents;
+use mintmark_proto::mintmark::cluster::v1::AgentSight;
+use mintmark_proto::mintmark::state::v1::PqMode;
+use tonic::transport::Channel;
+
+/// The first release whose agents use ML-DSA, as major and minor version.
+const FIRST_RELEASE: (u32, u32) = (0, 5);
+
+/// Prints what happens next, and which agents stay classical.
+pub async fn explain_change(before: PqMode, after: PqMode, channel: &Channel) {
+    if after != PqMode::Full {
+        if before == PqMode::Full {
+            print_note(
+                "servers, agents and operators return to classical keys. The ML-DSA root stays in the bundle until \
+                 its authority's SVIDs have expired; `mintmark authority rotate` removes it sooner",
+            );
+        }
+        return;
+    }
+    print_note(
+        "servers, agents and operators use ML-DSA-65 once an authority with an ML-DSA root is active; \
+         `mintmark report crypto` shows the progress. Workloads keep their keys until their entries have \
+         --key-type ml-dsa-65",
+    );
+    print_note(
+        "upgrade the CLI together with each agent: `x509 fetch` and `x509 verify` of release 0.4 fail on a bundle \
+         with an ML-DSA root",
+    );
+    let (agents, is_complete) = fetch_agents(channel, |_| false).await;
+    let classical = Vec::from_iter(agents.iter().filter_map(describe_if_classical));
+    if !classical.is_empty() {
+        print_note(&format!(
+            "warning: these agents keep working with classical keys, and their workloads can neither use nor verify \
+             ML-DSA SVIDs: {}",
+            summarize(&classical, ", ")
+        ));
+    }
+    if !is_complete {
+        print_note(
+            "not all agents were checked; `mintmark agent list -o wide` shows which are post-quantum",
+        );
+    }
+}
+
+fn describe_if_classical(agent: &AgentSight) -> Option<String> {
+    let version = &agent.agent_version;
+    let mut numbers = version
+        .split('.')
+        .map_while(|part| part.parse::<u32>().ok());
+    let kind = match numbers.next().zip(numbers.next()) {
+        _ if agent.post_quantum => return None,
+        _ if !agent.streams => "SPIRE, or not connected yet".to_owned(),
+        Some(release) if release >= FIRST_RELEASE => return None,
+        Some(_) => format!("release {version}"),
+        None => "unknown release".to_owned(),
+    };
+    Some(format!("{} ({kind})", agent.agent_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_agents_and_spire_agents_are_listed() {
+        for (version, streams, expected) in [
+            ("0.5.0", true, None),
+            ("0.10.1-rc.1", true, None),
+            ("0.4.0", true, Some("a (release 0.4.0)")),
+            ("", true, Some("a (unknown release)")),
+            ("1.15.3", false, Some("a (SPIRE, or not connected yet)")),
+        ] {
+            let agent = AgentSight {
+                agent_id: "a".to_owned(),
+                agent_version: version.to_owned(),
+                streams,
+                ..AgentSight::default()
+            };
+            assert_eq!(describe_if_classical(&agent).as_deref(), expected);
+        }
+    }
+}
