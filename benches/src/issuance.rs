@@ -6,13 +6,16 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mintmark_identity::bundle::BundleSet;
+use mintmark_identity::entry::KeyType;
+use mintmark_identity::key_manager::SigningKey;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_proto::spire::svid::{BatchNewX509svidRequest, NewX509svidParams};
+use mintmark_runtime::csr::signing_request;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::admin::{Admin, SpireApiServer, entry, join_token_agent_id};
-use crate::agent_session::{Evidence, attest, csr};
+use crate::agent_session::{Evidence, attest};
 use crate::node_network::NodeNetwork;
 use crate::wait::wait_for;
 
@@ -20,6 +23,12 @@ use crate::wait::wait_for;
 pub const IDENTITIES: usize = 64;
 /// A later response is a failure.
 pub const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Generates a key and its CSR, as an agent does.
+pub fn new_csr(key_type: KeyType) -> Result<Vec<u8>> {
+    let key = SigningKey::generate(key_type.algorithm())?;
+    Ok(signing_request(&key, None, Vec::new())?)
+}
 
 /// An attested agent with one entry, connected to one server.
 #[derive(Clone)]
@@ -30,17 +39,22 @@ pub struct LoadAgent {
 
 impl LoadAgent {
     /// Attests with a join token and creates the agent's entry.
-    pub async fn attest(server: &SpireApiServer, bundles: &Arc<BundleSet>) -> Result<Self> {
+    pub async fn attest(
+        server: &SpireApiServer,
+        bundles: &Arc<BundleSet>,
+        key_type: KeyType,
+    ) -> Result<Self> {
         let admin = Admin::new(&server.admin_socket);
         let token = admin.create_join_token(None).await?;
         let agent_id = join_token_agent_id(&server.trust_domain, &token);
         let network = Arc::new(NodeNetwork::with_own_address());
         let channel = attest(network, &server.api, bundles, &Evidence::JoinToken(token)).await?;
         let workload = format!("spiffe://{}/bench", server.trust_domain);
-        let entries = [entry(&workload, &agent_id, "unix:uid:4242")];
+        let mut entry = entry(&workload, &agent_id, "unix:uid:4242");
+        entry.key_type = key_type.as_field().to_owned();
         let params = NewX509svidParams {
-            entry_id: admin.create_entries(&entries).await?.remove(0),
-            csr: csr(&rcgen::KeyPair::generate()?)?,
+            entry_id: admin.create_entries(&[entry]).await?.remove(0),
+            csr: new_csr(key_type)?,
         };
         let svids = SvidClient::new(channel);
         Ok(Self { svids, params })
@@ -48,9 +62,18 @@ impl LoadAgent {
 
     /// Returns `count` ready agents, spread evenly over the servers.
     pub async fn attest_many(servers: &[SpireApiServer], count: usize) -> Result<Vec<Self>> {
+        Self::attest_many_with(servers, count, KeyType::default()).await
+    }
+
+    /// Like [`Self::attest_many`], for entries with this key type.
+    pub async fn attest_many_with(
+        servers: &[SpireApiServer],
+        count: usize,
+        key_type: KeyType,
+    ) -> Result<Vec<Self>> {
         let bundles = Admin::new(&servers[0].admin_socket).bundles().await?;
         let attesting = stream::iter(0..count)
-            .map(|number| Self::attest(&servers[number % servers.len()], &bundles));
+            .map(|number| Self::attest(&servers[number % servers.len()], &bundles, key_type));
         let agents: Vec<Self> = attesting.buffered(8).try_collect().await?;
         for agent in &agents {
             agent.wait_until_ready().await?;

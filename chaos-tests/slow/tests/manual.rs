@@ -67,6 +67,11 @@ fn workloads_get_entries_and_files() {
 }
 
 #[test]
+fn an_entry_migrates_to_ml_dsa_and_back() {
+    run_script("post-quantum", &[]);
+}
+
+#[test]
 fn nodes_and_clusters_are_enrolled() {
     run_script("nodes", &[]);
 }

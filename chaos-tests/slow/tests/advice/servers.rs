@@ -39,6 +39,15 @@ fn a_lone_server_gets_a_back_up_and_two_more_servers() {
     let recipient = first.runs(&format!("{} -o name", commands[0]));
     first.runs(&commands[1].replace("RECIPIENT", recipient.trim()));
     first.is_rid_of("backup");
+    let back_up = |name: &str, keygen: &str| {
+        first.runs(&format!(
+            "mintmark backup create {name} --recipient $({keygen} -o name)"
+        ))
+    };
+    back_up("old.age", "mintmark backup keygen old.key --classical");
+    let advice = first.is_told("backup-key", "info");
+    back_up("new.age", advice.split('`').nth(1).unwrap());
+    first.is_rid_of("backup-key");
     for name in ["server-2", "server-3"] {
         let advice = first.is_told("servers", "warning");
         joins(&mut cluster, name, &advice);

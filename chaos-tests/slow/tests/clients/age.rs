@@ -3,6 +3,7 @@
 use std::io::Read as _;
 use std::process::{Command, Output};
 
+use chaos_tests::counterparts::Counterpart;
 use chaos_tests::real_processes::binary;
 use chaos_tests::real_processes::dev::DevCluster;
 use mintmark_backup::age::{AgeIdentity, Decryptor};
@@ -17,21 +18,34 @@ fn run(program: &str, arguments: &[&str]) -> Output {
 
 #[test]
 fn back_ups_are_files_of_age() {
+    exchange_files("age", &[]);
+}
+
+#[test]
+fn post_quantum_backups_are_files_of_age() {
+    let age = Counterpart::PostQuantumAge.program();
+    exchange_files(age.to_str().unwrap(), &["-pq"]);
+}
+
+fn exchange_files(age: &str, keygen_flags: &[&str]) {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (key, backup) = (path("key"), path("cluster.age"));
-    run("age-keygen", &["-o", &key]);
+    run(
+        &format!("{age}-keygen"),
+        &[keygen_flags, &["-o", &key]].concat(),
+    );
     let identities = AgeIdentity::parse_file(&std::fs::read_to_string(&key).unwrap()).unwrap();
     let recipient = identities[0].recipient().to_string();
     let dev = DevCluster::start(&[]);
     let made = dev.run(&["backup", "create", &backup, "--recipient", &recipient]);
     assert!(made.status.success());
-    let content = run("age", &["-d", "-i", &key, &backup]).stdout;
+    let content = run(age, &["-d", "-i", &key, &backup]).stdout;
     assert!(content.starts_with(b"mintmark-backup-v1\n"));
 
     let (plain, theirs) = (path("plain"), path("theirs.age"));
     std::fs::write(&plain, &content).unwrap();
-    run("age", &["-r", &recipient, "-o", &theirs, &plain]);
+    run(age, &["-r", &recipient, "-o", &theirs, &plain]);
     let file = std::fs::File::open(&theirs).unwrap();
     let mut read = Vec::new();
     let mut decryptor = Decryptor::new(file, &identities).unwrap();

@@ -13,8 +13,17 @@ use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_continues_when_somebody_else_has_approved_it() {
+    approve_commands("off").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_approve_with_ml_dsa_session_keys() {
+    approve_commands("full").await;
+}
+
+async fn approve_commands(pq: &str) {
     let provider = FakeIdentityProvider::start(&Host::os(), "127.0.0.1:0").await;
-    let dev = DevCluster::start(&[]);
+    let dev = DevCluster::start(&["--pq", pq]);
     dev.json(&["cluster", "finish-upgrade"]);
     dev.json(&["governance", "enable", "--who", "oidc:group:admins"]);
     let security = ["grant", "create", "--role", "security", "--who"];
@@ -68,6 +77,12 @@ async fn a_command_continues_when_somebody_else_has_approved_it() {
     assert_eq!((code(&output), &answer["tainted"]), (0, &json!(true)));
 
     verify_elsewhere(&ada, &request);
+    let exported = ada.run(&["request", "export", &request]).stdout;
+    // The object identifier of ML-DSA-65, in the approver's public key.
+    assert_eq!(
+        String::from_utf8_lossy(&exported).contains("608648016503040312"),
+        pq == "full"
+    );
     ask_for_a_role_in_vain(&ada, &grace);
     withdraw(&grace);
     revoke_own_authority(&dev, &provider, &grace, id);

@@ -282,6 +282,21 @@ fn a_first_server_that_lost_its_disk_creates_no_second_ca_unnoticed() {
 
 #[test]
 fn the_only_copy_of_a_change_survives_a_reverted_leader() {
+    recover_from_a_reverted_leader(&[], &SERVERS);
+}
+
+#[test]
+fn a_leader_that_is_reverted_to_a_retired_peer_key_stops_issuing() {
+    let renew_peer_keys = [
+        "mintmark cluster settings --pq full",
+        "for _ in $(seq 60); do \
+           [ \"$(mintmark audit list --action server.retire-key | grep -c retire-key)\" = 2 ] && exit; sleep 1; \
+         done; exit 1",
+    ];
+    recover_from_a_reverted_leader(&renew_peer_keys, &["server-1", "server-3"]);
+}
+
+fn recover_from_a_reverted_leader(lost_commands: &[&str], reporting: &[&str]) {
     let mut operator = Operator::new();
     // A leader remembers what its followers acknowledged, so the follower has to be the one with the good copy.
     while operator.cluster.wait_for_leader(&SERVERS) != "server-1" {
@@ -292,6 +307,9 @@ fn the_only_copy_of_a_change_survives_a_reverted_leader() {
     let pid = operator.cluster.pid("server-1");
     let copy = format!("kill -STOP {pid}; cp -a /var/lib/mintmark/data copy; kill -CONT {pid}");
     operator.types(&copy, "server-1");
+    for command in lost_commands {
+        operator.types(command, "server-2");
+    }
     let entry = operator.cluster.create_own_entry(Some("server-2")).unwrap();
     operator.cluster.append_log_entry(Some("server-2"));
     operator.stops("server-2");
@@ -305,7 +323,7 @@ fn the_only_copy_of_a_change_survives_a_reverted_leader() {
     let mint = "mintmark jwt mint --spiffe-id spiffe://site.test/web --audience test";
     operator.types(mint, "server-1");
     operator.starts("server-2");
-    for server in SERVERS {
+    for server in reporting {
         assert!(
             operator
                 .advice("lost-commits", server)

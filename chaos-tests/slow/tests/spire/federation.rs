@@ -1,11 +1,11 @@
-//! Partners that run SPIRE, this release and release 0.3 follow our authorities through our own operations.
+//! Partners that run SPIRE, this release and an older release follow our authorities through our own operations.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use chaos_tests::real_processes::cluster::DaemonCluster;
-use chaos_tests::real_processes::release::third_release_binary;
+use chaos_tests::real_processes::release::{fourth_release_binary, third_release_binary};
 use chaos_tests::real_processes::spire::SpireServer;
 use chaos_tests::real_processes::{binary, wait};
 use mintmark_identity::bundle::BundleCertificate;
@@ -38,7 +38,7 @@ struct Partners {
 }
 
 impl Partners {
-    fn invited_by(ours: &DaemonCluster) -> Self {
+    fn invited_by(ours: &DaemonCluster, older: Option<&Path>) -> Self {
         let folder = ours.directory().join("spire");
         std::fs::create_dir(&folder).unwrap();
         let spire = SpireServer::start(&folder, "spire.test");
@@ -46,10 +46,7 @@ impl Partners {
         let invite = ["federation", "invite", "--server-socket", text(&socket)];
         let (invitation, _) = run(binary::mintmark_binary(), ours, &invite);
         let words: Vec<&str> = invitation.split_whitespace().collect();
-        let programs = [
-            Some(binary::mintmark_binary().as_path()),
-            third_release_binary(),
-        ];
+        let programs = [Some(binary::mintmark_binary().as_path()), older];
         let mintmark = programs.into_iter().flatten().map(|program| {
             let mut partner = DaemonCluster::create(program, &["--trust-domain", "partner.test"]);
             partner.start("server-1");
@@ -132,6 +129,38 @@ fn active_authority(ours: &DaemonCluster) -> Option<String> {
 }
 
 #[test]
+fn partners_without_ml_dsa_follow_a_post_quantum_cluster() {
+    let program = binary::mintmark_binary();
+    let arguments = [
+        "--trust-domain",
+        OURS,
+        "--x509-ttl",
+        "20s",
+        "--ca-ttl",
+        "300s",
+    ];
+    let mut ours = DaemonCluster::create(program, &arguments);
+    ours.start("server-1");
+    ours.start("agent");
+    let first = wait::wait_until("an authority is active", PATIENCE, || {
+        active_authority(&ours)
+    });
+    let partners = Partners::invited_by(&ours, Some(fourth_release_binary().unwrap()));
+    let rotate = ["authority", "rotate", "--kind", "x509"];
+    run(program, &ours, &["cluster", "settings", "--pq", "full"]);
+    run(program, &ours, &rotate);
+    let second = partners.follow(&ours, &first);
+    let (bundle, _) = run(
+        program,
+        &ours,
+        &["bundle", "show", "--format", "spiffe", "--post-quantum"],
+    );
+    assert!(bundle.contains("\"AKP\""), "{bundle}");
+    run(program, &ours, &rotate);
+    partners.follow(&ours, &second);
+}
+
+#[test]
 fn partners_follow_a_rotation_a_removal_and_a_restore_without_a_new_invitation() {
     let program = binary::mintmark_binary();
     let arguments = [
@@ -151,7 +180,7 @@ fn partners_follow_a_rotation_a_removal_and_a_restore_without_a_new_invitation()
     let first = wait::wait_until("an authority is active", PATIENCE, || {
         active_authority(&ours)
     });
-    let partners = Partners::invited_by(&ours);
+    let partners = Partners::invited_by(&ours, third_release_binary());
     let names_partners = |(_, notes): (String, String)| {
         assert!(notes.contains("clients at 127.0.0.1"), "{notes}");
     };

@@ -1,0 +1,47 @@
+//! The CLI of release 0.4 does not know key types, and must leave them unchanged.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
+
+use std::process::Command;
+
+use chaos_tests::real_processes::cluster::WAIT_MAX;
+use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::operator::words;
+use chaos_tests::real_processes::release::fourth_release_binary;
+use chaos_tests::real_processes::wait::wait_until;
+
+#[test]
+fn release_0_4_updates_an_entry_without_resetting_its_key_type() {
+    let release = fourth_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    let dev = DevCluster::start(&["--pq", "full"]);
+    let (_, id) = dev.register("web", &[]);
+    let require = format!("entry update {id} --key-type ml-dsa-65 --require-post-quantum");
+    wait_until("an ML-DSA authority is active", WAIT_MAX, || {
+        dev.run(&words(&require)).status.success().then_some(())
+    });
+    let run_old = |line: &str| {
+        let output = Command::new(release.as_os_str())
+            .args(words(line))
+            .env("MINTMARK_DIR", dev.directory())
+            .current_dir(dev.directory())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let assert_only_hint_changed = |hint: &str| {
+        let entry = dev.json(&["entry", "show", &id]);
+        assert_eq!(entry["hint"], hint);
+        assert_eq!(entry["key_type"], "ml-dsa-65");
+        assert_eq!(entry["require_post_quantum"], true);
+    };
+    run_old(&format!("entry update {id} --hint by-flag"));
+    assert_only_hint_changed("by-flag");
+    for (verb, previous) in [("update", "by-flag"), ("apply", "by-update")] {
+        let hint = format!("by-{verb}");
+        let text = run_old(&format!("entry show {id} -o json")).replace(previous, &hint);
+        std::fs::write(dev.directory().join("entry.json"), text).unwrap();
+        run_old(&format!("entry {verb} --file entry.json"));
+        assert_only_hint_changed(&hint);
+    }
+}
