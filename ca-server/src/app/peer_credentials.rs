@@ -76,10 +76,7 @@ impl PeerCredentialsJob {
         let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
         let mut last_error = None;
         while schedule.next().await {
-            let lost = |state: &State| self.peers.server_with_lost_renewal(state);
-            if let Some(member) = self.consensus.read(lost) {
-                self.consensus.report_log_conflict(member);
-            }
+            self.suspend_if_renewal_is_lost().await;
             let error = self.reconcile().await.err();
             if error == last_error {
                 continue;
@@ -93,6 +90,18 @@ impl PeerCredentialsJob {
                 }
             }
             last_error = error;
+        }
+    }
+
+    async fn suspend_if_renewal_is_lost(&self) {
+        let consensus = &self.consensus;
+        let lost = || consensus.read(|state| self.peers.server_with_lost_renewal(state));
+        // The read rules out that this server is merely behind. It fails once the server is suspended.
+        if lost().is_some()
+            && (consensus.log_conflict().is_some() || consensus.read_index().await.is_ok())
+            && let Some(member) = lost()
+        {
+            consensus.report_log_conflict(member);
         }
     }
 
