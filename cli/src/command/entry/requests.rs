@@ -224,13 +224,14 @@ pub fn refusal(
         "delete" => format!("delete entry {name}"),
         _ => format!("{verb} the entry for {name}"),
     };
+    let existing = existing.filter(|_| status.code() == tonic::Code::AlreadyExists);
     advise(Failure::from_status(&operation, status), verb, existing)
 }
 
 /// Replaces the generic hint for an error code with an entry-specific hint. For example, the server's permission error
 /// does not mention that developers are allowed to create short-lived entries.
 fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Failure {
-    if let Some(existing) = existing.filter(|_| refused.exit() == Exit::Conflict) {
+    if let Some(existing) = existing {
         let id = &existing.id;
         return refused.with_next_step(format!(
             "use the existing entry, or change it with `mintmark entry update {id}` and the fields that differ; \
