@@ -1,4 +1,4 @@
-//! The CLI of release 0.4 does not know key types, and must leave them unchanged.
+//! Release 0.4 does not know key types, which must not get lost unnoticed.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
@@ -9,6 +9,16 @@ use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::operator::words;
 use chaos_tests::real_processes::release::fourth_release_binary;
 use chaos_tests::real_processes::wait::wait_until;
+
+#[test]
+fn a_key_type_that_a_0_4_server_ignores_is_reported() {
+    let release = fourth_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    let dev = DevCluster::start_release(release, &[]);
+    let (_, id) = dev.register("web", &[]);
+    let output = dev.run(&["entry", "update", &id, "--key-type", "rsa-2048"]);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("MM-3212"));
+}
 
 #[test]
 fn release_0_4_updates_an_entry_without_resetting_its_key_type() {

@@ -71,21 +71,36 @@ pub struct DevCluster {
 impl DevCluster {
     /// Starts a cluster in a directory of its own and waits until an SVID can be fetched.
     pub fn start(arguments: &[&str]) -> Self {
+        Self::start_release(binary::mintmark_binary(), arguments)
+    }
+
+    /// Like [`Self::start`], with the daemons of another release. Commands still use the current CLI.
+    pub fn start_release(release: &Path, arguments: &[&str]) -> Self {
         let temporary = tempfile::Builder::new().prefix("mm").tempdir().unwrap();
         let directory = temporary.path().to_owned();
-        Self::spawn(directory, arguments, Some(temporary))
+        Self::spawn(release, directory, arguments, Some(temporary))
     }
 
     /// Starts a cluster on a directory that outlives it.
     pub fn start_in(directory: &Path, arguments: &[&str]) -> Self {
-        Self::spawn(directory.to_owned(), arguments, None)
+        Self::spawn(
+            binary::mintmark_binary(),
+            directory.to_owned(),
+            arguments,
+            None,
+        )
     }
 
-    fn spawn(directory: PathBuf, arguments: &[&str], temporary: Option<tempfile::TempDir>) -> Self {
+    fn spawn(
+        release: &Path,
+        directory: PathBuf,
+        arguments: &[&str],
+        temporary: Option<tempfile::TempDir>,
+    ) -> Self {
         let _ = std::fs::remove_file(directory.join("endpoints.json"));
         std::fs::create_dir_all(&directory).unwrap();
         let log = std::fs::File::create(directory.join("test-output.log")).unwrap();
-        let child = Command::new(binary::mintmark_binary())
+        let child = Command::new(release)
             .arg("dev")
             .arg("--dir")
             .arg(&directory)

@@ -61,6 +61,11 @@ fn key_types_round_trip_through_files_and_mixing_them_is_reported() {
         warnings.contains(&format!("{web} with {other}")),
         "{warnings}"
     );
+    wait::wait_until("the agent warns as well", PATIENCE, || {
+        dev.run(&["x509", "fetch"]);
+        let log = std::fs::read_to_string(dev.directory().join("log/agent.log")).unwrap();
+        log.contains("MM-2032").then_some(())
+    });
     let updated = dev.json(&["entry", "update", &id, "--hint", "web"]);
     assert_eq!(updated["key_type"], "ml-dsa-65");
     assert_eq!(updated["require_post_quantum"], true);
