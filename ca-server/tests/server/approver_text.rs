@@ -30,6 +30,7 @@ const WITHOUT_EFFECT: &[&str] = &[
     "authorities.state",
     "authorities.tainted",
     "authorities.hybrid",
+    "authorities.post_quantum_certificate",
     "authorities.vault_record",
     "authorities.prepared_at_ms",
     "authorities.published_at_ms",

@@ -110,7 +110,9 @@ proptest! {
 
     #[test]
     fn an_update_without_a_mask_takes_all_that_a_caller_may_set(a in entry(), b in entry()) {
-        let updated = apply_entry_update(&a, &entry_to_spire(&b, None), None).unwrap();
+        // An absent key type leaves the current one unchanged.
+        let update = types::Entry { key_type: b.key_type.to_string(), ..entry_to_spire(&b, None) };
+        let updated = apply_entry_update(&a, &update, None).unwrap();
         let expected = RegistrationEntry {
             id: a.id, revision: a.revision, created_at: a.created_at, ..b
         };
