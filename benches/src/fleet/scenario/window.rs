@@ -37,7 +37,11 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     // This server has the same history but no agents, so it can restart without interrupting the load.
     cluster.add_server(&["--non-voter"]).await?;
     let keep = format!("--audit-keep-local={}s", settings.window_seconds);
-    cluster.command(&["cluster", "settings", &keep]).await?;
+    // The state lists the serial of every unexpired SVID, so it grows for one TTL, which must not outlast the window.
+    let ttl = format!("--x509-svid-ttl={}s", settings.window_seconds);
+    cluster
+        .command(&["cluster", "settings", &keep, &ttl])
+        .await?;
 
     let window = Duration::from_secs(settings.window_seconds);
     let (rate, span) = (settings.window_rate / BATCH as f64, window * (WINDOWS + 1));
