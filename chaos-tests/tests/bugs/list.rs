@@ -204,7 +204,7 @@ pub const GUARD_BUGS: &[GuardBug] = &[
     guard_bug("delegation-to-any-entry", "A delegation is not bound to entries.",
         DEVELOPER),
     guard_bug("delegation-parents-unguarded", "An operator can obtain the parent of another user's delegate.",
-        DEVELOPER),
+        "privilege::only_its_own_delegation_lets_a_tenant_name_a_node_above_it"),
     guard_bug("delegation-follows-entry", "A delegation survives when its entry is changed or recreated.",
         TENANT),
     guard_bug("delegation-returns-with-role", "An old delegation works again when its user regains a role.",
