@@ -54,7 +54,7 @@ use super::peers::{MESSAGE_LEN_MAX, PeerClients};
 use super::presence::MemberReachability;
 use super::propose::{AppliedProposal, FormatGate, ProposeError, Proposer};
 use super::quorum::QuorumTracker;
-use super::read_index::ReadIndex;
+use super::read_index::{READ_RETRY_PAUSE, ReadIndex};
 use super::replicated_state::ReplicatedState;
 use super::service::PeerService;
 use super::session::ExpulsionReason;
@@ -70,8 +70,6 @@ use crate::store::leaves::{LeafHold, ReadLeavesError};
 const PEER_STREAMS_MAX: u32 = 1024;
 /// HTTP/2 window size for the peer listener. This limits snapshot transfers to 27 MB/s at a round-trip time of 300 ms.
 const PEER_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// Delay before retrying a read index.
-const READ_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A cloneable handle to this cluster member.
 pub struct Consensus<S = State>(Arc<Inner<S>>);

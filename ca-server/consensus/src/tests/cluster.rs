@@ -571,6 +571,24 @@ async fn a_read_index_sees_what_was_acknowledged_elsewhere() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn waiting_reads_do_not_multiply_the_dials_of_a_leader_without_a_quorum() {
+    let dials_with = async |readers: u64| {
+        let cluster = Cluster::of(3).await;
+        let leader = cluster.settled().await;
+        cluster.cut(leader);
+        let consensus = &cluster.nodes[&leader].consensus;
+        let reads = (0..readers).map(|reader| async move {
+            tokio::time::sleep(Duration::from_millis(reader)).await;
+            consensus.read_index().await.unwrap_err();
+        });
+        futures_util::future::join_all(reads).await;
+        cluster.cuts.4.load(std::sync::atomic::Ordering::SeqCst)
+    };
+    let (one, many) = (dials_with(1).await, dials_with(40).await);
+    assert!(many < 2 * one, "{one} dials for one read, {many} for 40");
+}
+
 /// Who leads next has forgotten how far entries were committed.
 #[tokio::test(start_paused = true)]
 async fn a_read_index_sees_what_was_acknowledged_before_all_power_went() {

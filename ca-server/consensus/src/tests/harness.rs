@@ -67,6 +67,8 @@ pub struct Cuts(
     pub Arc<Mutex<BTreeSet<NodeId>>>,
     /// Partitioned members whose dials fail like a TLS handshake, with the number of attempts.
     pub Arc<Mutex<BTreeMap<NodeId, usize>>>,
+    /// The number of dials that found the other member unreachable.
+    pub Arc<AtomicU64>,
 );
 
 impl Cuts {
@@ -151,6 +153,7 @@ impl Network for CutNetwork {
                 *attempts += 1;
                 return Err(io::ErrorKind::InvalidData.into());
             }
+            self.cuts.4.fetch_add(1, Ordering::SeqCst);
             return Err(io::ErrorKind::HostUnreachable.into());
         }
         if self.cuts.is_silent(ends) {
