@@ -72,9 +72,13 @@ impl AttemptHistory {
             AttemptFailure::Overloaded(delay) => Some(RETRY_FIRST.max(*delay)),
             _ => None,
         };
-        // Until the agent has resumed, its workloads get neither SVIDs nor withdrawals.
+        // Until the agent has resumed, its workloads get neither SVIDs nor withdrawals. A server may be unverified
+        // only because its authority is newer than the bundle that was just fetched.
         let pause_max = match (step, &failure) {
-            (IdentityStep::Resume, AttemptFailure::Retryable(_)) => outage_retry_delay(jitter_seed),
+            (
+                IdentityStep::Resume,
+                AttemptFailure::Retryable(_) | AttemptFailure::UnverifiedServer(_),
+            ) => outage_retry_delay(jitter_seed),
             _ => RETRY_MAX,
         };
         let (reason, is_unverified_server) = failure.into_retry_reason()?;
@@ -175,6 +179,17 @@ mod tests {
             assert_eq!(pause.ok(), Some(Some(delay)));
             assert!(!attempts.bundle_recheck.is_due());
         }
+    }
+
+    #[test]
+    fn an_agent_that_cannot_verify_a_server_after_an_outage_soon_fetches_the_bundle_again() {
+        let mut attempts = AttemptHistory::new();
+        for _ in 0..20 {
+            let failure = AttemptFailure::UnverifiedServer(String::new());
+            let pause = attempts.pause_after(IdentityStep::Resume, failure, u64::MAX);
+            assert!(pause.is_ok_and(|pause| pause <= Some(crate::server_client::OUTAGE_RETRY_MAX)));
+        }
+        assert!(attempts.bundle_recheck.is_due());
     }
 
     #[test]
