@@ -24,7 +24,7 @@ fn start_cluster(server: &Path, svid_ttl: &str) -> DaemonCluster {
     cluster
 }
 
-fn rotate_under_traffic(cluster: &DaemonCluster) {
+fn rotate_under_traffic(cluster: &DaemonCluster) -> Traffic {
     let authorities = || {
         ["agent", "agent-2"].map(|agent| {
             let socket = format!("unix://{}", cluster.socket(agent).display());
@@ -34,7 +34,7 @@ fn rotate_under_traffic(cluster: &DaemonCluster) {
         })
     };
     let before = authorities();
-    let mut traffic = Traffic::start(cluster);
+    let traffic = Traffic::start(cluster);
     cluster.run_json_until_success(None, &["authority", "rotate", "--kind", "x509"]);
     wait_until("the rotation finishes", ROTATION_TIME_MAX, || {
         std::thread::sleep(Duration::from_millis(500));
@@ -42,7 +42,7 @@ fn rotate_under_traffic(cluster: &DaemonCluster) {
         (status["state"] == "finished").then_some(())
     });
     assert!(authorities().iter().all(|id| !before.contains(id)));
-    traffic.assert_unbroken("the rotation");
+    traffic
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn servers_and_agents_of_release_0_4_and_this_one_rotate_together() {
         let mut cluster = start_cluster(server, "1h");
         cluster.set_daemon_binary("agent-2", old);
         cluster.start_new_agent("agent-2");
-        rotate_under_traffic(&cluster);
+        rotate_under_traffic(&cluster).assert_unbroken("the rotation");
     }
 }
 
@@ -75,5 +75,8 @@ fn spires_agent_follows_a_rotation() {
         r#"NodeAttestor "join_token" { plugin_data {} }"#,
         &["-joinToken", token["token"].as_str().unwrap()],
     );
-    rotate_under_traffic(&cluster);
+    let mut traffic = rotate_under_traffic(&cluster);
+    // SPIRE's agent deletes a tainted SVID before it renews it. Five seconds of traffic are 100 handshakes.
+    assert!(traffic.take_failures("no identity issued") <= 100);
+    traffic.assert_unbroken("the rotation");
 }

@@ -108,6 +108,13 @@ impl Traffic {
         }
     }
 
+    /// Removes the failures whose message ends with `suffix`, and returns their number.
+    pub fn take_failures(&self, suffix: &str) -> usize {
+        let failures = &mut self.outcomes.lock().unwrap().failures;
+        let taken = failures.extract_if(.., |error, _| error.ends_with(suffix));
+        taken.map(|(_, count)| count).sum()
+    }
+
     /// Asserts that handshakes have taken place since the last call, and that none has failed.
     pub fn assert_unbroken(&mut self, stage: &str) {
         let called = self.go_client.output().unwrap();
