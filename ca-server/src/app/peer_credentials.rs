@@ -4,7 +4,6 @@
 //! key replacement can still reach its peers. No changes are made while the local state may be stale.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use mintmark_consensus::{Consensus, NodeId};
 use mintmark_identity::key_manager::KeyAlgorithm;
@@ -21,9 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::StartError;
 use super::identity_files::{IdentityFiles, PeerKey};
 use super::jobs::propose_as_server;
-use super::peer_tls::{PeerCredentials, PeerTls};
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+use super::peer_tls::{CHECK_INTERVAL, PeerCredentials, PeerTls};
 
 impl PeerCredentials {
     /// Returns the credentials that the state specifies for this server.

@@ -34,8 +34,10 @@ use rustls_pki_types::CertificateDer;
 
 use self::known_chains::VerifiedChainCache;
 
+/// The time between two steps of a peer key renewal.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An older state may lack a peer's current key. This is less than the time between recording a key and presenting it.
-const CURRENT_STATE_AGE_MAX: Duration = Duration::from_millis(900);
+const CURRENT_STATE_AGE_MAX: Duration = CHECK_INTERVAL.saturating_sub(Duration::from_millis(100));
 
 /// A peer certificate and the trust-domain key certificates, in DER.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -190,10 +192,14 @@ impl PeerTls {
             return true;
         };
         let node = peer.name.node_id;
+        let is_listed = |state: &State| may_speak(state, node, &peer.public_key_spki);
+        if consensus.read(is_listed) {
+            return true;
+        }
+        // The state is read again after its age, because it may have caught up meanwhile.
         let is_current = has_current_state(&consensus);
         consensus.read(|state| {
-            may_speak(state, node, &peer.public_key_spki)
-                || (!is_current && is_unrecorded(state, node, peer.generation))
+            is_listed(state) || (!is_current && is_unrecorded(state, node, peer.generation))
         })
     }
 
