@@ -39,9 +39,12 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     let keep = format!("--audit-keep-local={}s", settings.window_seconds);
     // The state lists the serial of every unexpired SVID, so it grows for one TTL, which must not outlast the window.
     let ttl = format!("--x509-svid-ttl={}s", settings.window_seconds);
-    cluster
-        .command(&["cluster", "settings", &keep, &ttl])
-        .await?;
+    // The setting is refused until the cluster has written to its archive.
+    let deadline = Instant::now() + DEADLINE;
+    while let Err(error) = cluster.command(&["cluster", "settings", &keep, &ttl]).await {
+        ensure!(Instant::now() < deadline, error);
+        sleep(Duration::from_millis(500)).await;
+    }
 
     let window = Duration::from_secs(settings.window_seconds);
     let (rate, span) = (settings.window_rate / BATCH as f64, window * (WINDOWS + 1));
