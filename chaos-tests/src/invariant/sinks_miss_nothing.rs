@@ -1,5 +1,5 @@
-//! A copy of the audit log has every leaf at least once, in order. After the last whole line there may be a
-//! part of one, which the sink cuts off before it goes on. The copy on a new server may omit the events that were
+//! An audit sink receives every event at least once, in order. Its file may end with a partial line, which
+//! the sink truncates when it resumes. The sink of a new server may omit the events that were
 //! released before it joined.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
-//! Distinguishes placeholders that the cluster archived from placeholders that hide an event.
+//! Checks that every placeholder in an archive stands for an event that the cluster recorded as missing.
 //!
-//! Anybody can make a placeholder that matches the tree, so an archive may have one only if a verified event allows it.
+//! A placeholder contains only an event's hash, so anyone with write access could use one to hide that event.
 
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::audit::v1::Leaf;
