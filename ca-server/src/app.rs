@@ -22,6 +22,7 @@ mod process;
 mod server_pod;
 mod sinks;
 mod startup;
+mod upstream;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -101,8 +101,10 @@ brokers: []
 oldestKubelet: ""
 
 # Gives each pod the identity spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/SERVICE-ACCOUNT, unless a ClusterSPIFFEID of your own selects
-# it. Upgrading a release that was installed without this feature does not enable it.
+# it. Requires `customResources.enabled`.
 podIdentities: true
+# Lets `helm upgrade` add those identities to a release that lacks them.
+confirmPodIdentities: false
 # A path to insert before /ns in those identities, such as /clusters/east.
 podIdentityPrefix: ""
 
@@ -116,6 +118,10 @@ agentResources:
 # - {name: HTTPS_PROXY, value: "http://proxy.example.org:3128"}
 serverEnv: []
 agentEnv: []
+
+# Additional volumes of server pods and their mounts, such as the library, socket or writable directory of an HSM client.
+serverVolumes: []
+serverVolumeMounts: []
 
 # Additional pod `spec` fields: affinity, nodeSelector, tolerations, priorityClassName and imagePullSecrets.
 serverPodSpec: {}

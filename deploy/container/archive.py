@@ -3,6 +3,7 @@
 
     archive.py ARCHIVE NAME:TAG ROOTS ARCHITECTURE=PROGRAM…
 
+mintmark-pkcs11 must be next to each PROGRAM.
 ROOTS is a PEM file of public root CAs. The image matches the Containerfile's, but is built without a container engine.
 SOURCE_DATE_EPOCH sets all file timestamps, so that identical binaries produce identical archives.
 """
@@ -40,7 +41,8 @@ def layer(program, roots):
         for path in sorted(folders - {"."} | set(STATE)):
             add(archive, path, owner=USER if path in STATE else 0)
         add(archive, "etc/ssl/certs/ca-certificates.crt", roots, mode=0o644)
-        add(archive, "usr/bin/mintmark", program)
+        add(archive, "usr/bin/mintmark", program.read_bytes())
+        add(archive, "usr/bin/mintmark-pkcs11", program.with_name("mintmark-pkcs11").read_bytes())
     return files.getvalue()
 
 
@@ -82,8 +84,8 @@ def write(archive_path, name, roots, programs):
 
 def main():
     archive, name, roots, *programs = sys.argv[1:]
-    read = [(architecture, pathlib.Path(path).read_bytes()) for architecture, path in (one.split("=", 1) for one in programs)]
-    write(archive, name, pathlib.Path(roots).read_bytes(), read)
+    paths = [(architecture, pathlib.Path(path)) for architecture, path in (one.split("=", 1) for one in programs)]
+    write(archive, name, pathlib.Path(roots).read_bytes(), paths)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the images and runs them with podman, in a network of its own: first a pod, whose server has to become ready, then
-# compose.yaml, whose workload has to get its identity from a cluster of three.
+# compose.yaml, whose workload has to get its identity from a cluster of three. In between, a server unseals with SoftHSM.
 #     unshare -n -m containers.sh FOLDER BINARY POD
 set -euo pipefail
 folder=$1 binary=$2 pod=$3
@@ -17,7 +17,17 @@ is_ready || { podman logs m-server-0-server; exit 1; }
 podman exec m-server-0-server mintmark cluster status
 podman kube down "$pod"
 
+. deploy/test/hsm-container.sh
+
+# Old versions of netavark let the bridge adopt the lowest MAC address of its ports. When a container starts, the others can then
+# lose their DNS server, which listens on the bridge, until their ARP entries expire. A bridge with an explicit address keeps it.
+podman network create --subnet 10.89.0.0/24 mintmark_default
+bridge=$(podman network inspect --format '{{.NetworkInterface}}' mintmark_default)
+ip link add "$bridge" address 02:00:00:00:00:01 up type bridge
+ip address add 10.89.0.1/24 dev "$bridge"
+
 timeout 120 podman-compose -f deploy/compose/compose.yaml up -d
+ip -brief link show "$bridge" | grep " UP .*02:00:00:00:00:01"
 for _ in $(seq 120); do
   if podman logs mintmark_workload_1 2>&1 | grep 'spiffe://example.org/workload.*verified' &&
      [ "$(podman exec mintmark_ca1_1 mintmark cluster status | grep -c 'voter, issuing')" = 3 ]; then

@@ -64,6 +64,15 @@ class Chart(unittest.TestCase):
                 notes = helm("install", "m", CHART, "--dry-run=client", *values).split("NOTES:")[1]
                 self.assertRegex(notes.rstrip().splitlines()[-1], r"^ +(helm|kubectl|--)")
 
+    def test_rendering_is_repeatable_and_names_the_namespace_of_every_object(self):
+        for values in ([*PRODUCTION, *KEK], HUB, CONNECTED):
+            first, second = (helm("template", "m", CHART, "--namespace", "trust", *values) for _ in range(2))
+            self.assertEqual(first, second)
+            for one in first.split("\n---\n"):
+                if kind := re.search(r"(?m)^kind: (\w+)", one):
+                    is_namespaced = not kind[1].startswith(("Cluster", "CSIDriver"))
+                    self.assertEqual('\n  namespace: "trust"\n' in one, is_namespaced, one)
+
     def test_values_that_cannot_work_are_refused(self):
         wrong = {"trustDomain": "Example.org", "image": "", "servers.count": "0", "servers.size": "3", "servers.kekSecret": "A b", "trustDomainKey": "x",
                  "csiDriver": "a/b", "kubeletDir": "var", "serverPodSpec.hostPID": "true", "backupRecipients[0]": "x",
@@ -195,7 +204,21 @@ class Chart(unittest.TestCase):
             chart = shutil.copytree(CHART, site.folder / "chart")
             file = chart / "templates/_pods.tpl"
             file.write_text(re.sub(r'lookup "apps/v1" "StatefulSet" [^)]*\)', f'fromYaml "{existing}"', file.read_text()))
-            self.assertIn("{storage: 10Gi}", helm("template", "m", chart, *BASE, "--is-upgrade"))
+            self.assertIn("{storage: 10Gi}", helm("template", "m", chart, *BASE, "--is-upgrade", "--set", "podIdentities=false"))
+
+    def test_an_upgrade_adds_the_default_identity_only_if_that_is_confirmed(self):
+        with Site() as site:
+            # `lookup` needs a cluster, which kubernetes/helm.sh has.
+            chart = shutil.copytree(CHART, site.folder / "chart")
+            file = chart / "templates/identities.yaml"
+            file.write_text(file.read_text().replace('lookup "v1"', 'list "v1"'))
+            upgrade = ["template", "m", chart, *BASE, "--is-upgrade", "--api-versions", "spire.spiffe.io/v1alpha1/ClusterSPIFFEID"]
+            with self.assertRaisesRegex(AssertionError, "confirmPodIdentities=true"):
+                helm(*upgrade)
+            self.assertIn("ClusterSPIFFEID", helm(*upgrade, "--set", "confirmPodIdentities=true"))
+            self.assertNotIn("ClusterSPIFFEID", helm(*upgrade, "--set", "podIdentities=false"))
+            file.write_text(file.read_text().replace('lookup "spire', 'list "spire'))
+            self.assertIn("ClusterSPIFFEID", helm(*upgrade))
 
     def test_agents_take_more_lines(self):
         values = ["--set-string", 'agentConfig=sds.default_all_bundles_name = "all"', "--set", "brokers[0].spiffeId=spiffe://a/b,brokers[0].workloads={/ns}"]
@@ -203,7 +226,8 @@ class Chart(unittest.TestCase):
 
     def test_an_upgrade_that_reuses_values_needs_none_of_the_newer_ones(self):
         # With --reuse-values, Helm ignores the defaults of the new chart.
-        newer = ("auditArchive", "externalServers", "externalServersUser", "podIdentityPrefix", "agentConfig", "istio", "istioDnsNames", "kubeconfigsSecret", "allowExec", "loadBalancer")
+        newer = ("confirmPodIdentities", "serverVolumes", "serverVolumeMounts", "auditArchive",
+                 "externalServers", "externalServersUser", "podIdentityPrefix", "agentConfig", "istio", "istioDnsNames", "kubeconfigsSecret", "allowExec", "loadBalancer")
         values = [*PRODUCTION, "--api-versions", "spire.spiffe.io/v1alpha1/ClusterSPIFFEID"]
         with Site() as site:
             chart = shutil.copytree(CHART, site.folder / "chart")
@@ -246,11 +270,13 @@ class Chart(unittest.TestCase):
         self.assertNotIn("privileged", rendered)
         self.assertIn('csi.kubelet_dir = "/var/lib/k0s/kubelet"', configurations(*values)["agent.toml"])
 
-    def test_each_pod_gets_an_identity_only_where_the_cluster_knows_the_objects_for_it(self):
+    def test_each_pod_gets_an_identity_even_if_helm_does_not_see_the_crd(self):
         api = ["--api-versions", "spire.spiffe.io/v1alpha1/ClusterSPIFFEID"]
-        self.assertNotIn("ClusterSPIFFEID", helm("template", "m", CHART, *BASE))
+        self.assertIn("ClusterSPIFFEID", helm("template", "m", CHART, *BASE))
         self.assertNotIn("ClusterSPIFFEID", helm("template", "m", CHART, *BASE, *api, "--set", "podIdentities=false"))
-        self.assertNotIn("ClusterSPIFFEID", helm("template", "m", CHART, *BASE, *api, "--is-upgrade"))
+        self.assertIn("ClusterSPIFFEID", helm("template", "m", CHART, *BASE, *api, "--is-upgrade"))
+        with self.assertRaisesRegex(AssertionError, "helm show crds"):
+            helm("template", "m", CHART, *BASE, "--is-upgrade")
         rendered = helm("template", "m", CHART, *BASE, *api, "--show-only", "templates/identities.yaml")
         self.assertIn("spiffe://{{ .TrustDomain }}/ns/{{ .PodMeta.Namespace }}/sa/{{ .PodSpec.ServiceAccountName }}", rendered)
         self.assertIn("csi: {driver: csi.spiffe.io, readOnly: true}", rendered)

@@ -20,7 +20,7 @@ WANTED = os.environ.get("CASES", "").split()
 CLUSTERS = "clusters"
 
 
-class Kubernetes(unittest.TestCase):
+class ClusterTest(unittest.TestCase):
     def script(self, name, *cases):
         if subprocess.run([*OWN, "true"], capture_output=True).returncode:
             self.skipTest("this machine allows no namespaces of one's own")
@@ -32,6 +32,8 @@ class Kubernetes(unittest.TestCase):
             notable = [line for line in printed.splitlines() if " is left out: " in line or ", p99 " in line]
             print(printed if WANTED else "\n".join(notable))
 
+
+class Kubernetes(ClusterTest):
     @unittest.skipIf(WANTED == [CLUSTERS], "not selected")
     def test_pods_get_identities_and_nobody_else(self):
         self.script("kubernetes.sh", *(case for case in WANTED or CASES if case != CLUSTERS))

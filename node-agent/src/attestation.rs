@@ -3,6 +3,8 @@
 //! Evidence never appears in logs or errors. The chain from the server is returned unverified. `registry` lists the
 //! attestors, and `agent_svid` stores the key.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use mintmark_identity::{key_manager::spki_sha256, secret::SecretBytes};
 use mintmark_proto::spire::{
@@ -14,7 +16,7 @@ use mintmark_proto::spire::{
     },
     types::AttestationData,
 };
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, transport::Channel};
 
@@ -32,6 +34,9 @@ pub mod k8s_psat;
 pub mod registry;
 pub mod tpm;
 pub mod x509pop;
+
+/// Servers wait no longer than this for a response to their challenge.
+const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A method of proving the node's identity. `docs/extending.md` explains how to add one.
 #[async_trait]
@@ -81,16 +86,40 @@ impl From<NoEvidence> for Status {
     }
 }
 
+/// Obtains the initial evidence. Call this before choosing a server, so that a slow TPM or metadata service is not
+/// mistaken for a slow server.
+///
+/// # Errors
+/// If no evidence is available in time.
+pub async fn collect_evidence(attestor: &dyn NodeAttestor) -> Result<SecretBytes, NoEvidence> {
+    let payload = timeout(EVIDENCE_TIMEOUT, attestor.payload()).await;
+    payload.map_err(|_| timed_out(attestor.method()))?
+}
+
+fn timed_out(method: &str) -> NoEvidence {
+    let seconds = EVIDENCE_TIMEOUT.as_secs();
+    NoEvidence(if method == mintmark_tpm::METHOD {
+        format!(
+            "the TPM did not respond within {seconds} s: some chips need longer to derive an RSA key; if the retries fail too, \
+             enrol an ec-p256 key and set `attestation.tpm.key_type`"
+        )
+    } else {
+        format!(
+            "this node produced no {method} evidence within {seconds} s: check the file or service that provides it"
+        )
+    })
+}
+
 /// Attests over this channel, and returns the agent's certificates, leaf first.
 ///
 /// # Errors
 /// The server's error, or the reason why no evidence is available.
 pub async fn attest(
     attestor: &dyn NodeAttestor,
+    payload: &SecretBytes,
     channel: Channel,
     key: &KeyWithCsr,
 ) -> Result<Vec<Vec<u8>>, Status> {
-    let payload = attestor.payload().await?;
     let first = Step::Params(attest_agent_request::Params {
         data: Some(AttestationData {
             r#type: attestor.method().to_owned(),
@@ -116,7 +145,9 @@ pub async fn attest(
                 return Ok(svid.cert_chain);
             }
             Some(attest_agent_response::Step::Challenge(challenge)) => {
-                let answer = attestor.answer_challenge(&challenge, &key_sha256).await?;
+                let answer = attestor.answer_challenge(&challenge, &key_sha256);
+                let answer = timeout(EVIDENCE_TIMEOUT, answer).await;
+                let answer = answer.map_err(|_| timed_out(attestor.method()))??;
                 say(&requests, Step::ChallengeResponse(answer.expose().to_vec()))?;
             }
             None => {

@@ -56,6 +56,7 @@ pub fn entry(id: &str, path: &str, selectors: &[&str]) -> RegistrationEntry {
         jwt_svid_include_jti: false,
         key_type: KeyType::default(),
         require_post_quantum: false,
+        owner: String::new(),
     }
 }
 

@@ -24,6 +24,7 @@ pub mod bundle;
 pub mod entry;
 pub mod federation;
 pub mod ids;
+pub mod name_rules;
 #[cfg(feature = "governance")]
 pub mod operator;
 pub mod svid;

@@ -16,6 +16,10 @@ pub const REASON_HEADER: &str = "mintmark-reason-bin";
 pub const EMERGENCY_HEADER: &str = "mintmark-emergency";
 /// Asks `GetStatus` to probe whether a write commits. Older releases ignore it.
 pub const PROBE_COMMIT_HEADER: &str = "mintmark-probe-commit";
+/// Asks a probing `GetStatus` to check whether each server would unseal after a restart. Older releases ignore it.
+pub const CHECK_UNSEAL_HEADER: &str = "mintmark-check-unseal";
+/// A note on what a ban covers, repeated in the response to `BanAgent`. SPIRE's API defines an empty body for it.
+pub const BAN_NOTE_HEADER: &str = "mintmark-ban-note";
 /// The [`EntryOrigin`] of newly created entries.
 pub const ORIGIN_HEADER: &str = "mintmark-entry-origin";
 

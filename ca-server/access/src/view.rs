@@ -260,8 +260,8 @@ impl<'a> ScopedState<'a> {
                 parsed(&token.alias_spiffe_id).is_some_and(|alias| self.shows_id(&alias))
             }
             // These origins are always either the parent of a visible entry or the target itself.
-            Origin::TokenIssuer(_) | Origin::Unclaimed(_) => true,
-            Origin::ApiKey(_) => false,
+            Origin::TokenIssuer(_) | Origin::Unclaimed(_) | Origin::FutureNode => true,
+            Origin::ApiKey(_) | Origin::Admitted(_) => false,
         };
         let paths = paths_to(self.state, target, limit).into_iter();
         let visible = paths.map(|mut path| {

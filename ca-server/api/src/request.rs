@@ -435,11 +435,18 @@ impl RequestGuard {
             let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)
                 && actor.approved_request.is_empty();
             let now = self.host.clock.now();
-            let is_misjudged = |state: &State| state.needs_guards_of_format_7(actor, &body, now);
-            if may_need_approval && self.consensus.read(is_misjudged) {
-                self.check_cluster_format(mintmark_state::FORMAT_GUARDS)?;
+            let format = |state: &State| state.format_for_guards(actor, &body, now);
+            if may_need_approval && let Some(format) = self.consensus.read(format) {
+                self.check_cluster_format(format)?;
             }
-            if may_need_approval && self.consensus.read(needs_approval) {
+            // Once executed, these need no approval, so the caller's retry would apply them a second time.
+            let is_retry = || {
+                matches!(
+                    body,
+                    command::Body::EvictAgent(_) | command::Body::ConnectKubernetesCluster(_)
+                ) && self.continues_approval_request(&proposer, &body)
+            };
+            if may_need_approval && (self.consensus.read(needs_approval) || is_retry()) {
                 return Box::pin(self.propose_with_approval(proposer, body)).await;
             }
             let proposed = self

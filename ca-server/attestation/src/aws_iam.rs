@@ -35,7 +35,7 @@ pub struct RawSettings {
 
 #[derive(Debug, Clone)]
 pub struct Settings {
-    roles: Vec<String>,
+    pub(crate) roles: Vec<String>,
     region: Region,
     path: AgentPathTemplate,
     pub environment: Environment,

@@ -62,6 +62,32 @@ pub struct AttestationSettings {
 }
 
 impl AttestationSettings {
+    /// Returns the accounts, roles, projects, subscriptions and clusters whose nodes may attest, as node selectors.
+    #[must_use]
+    pub fn allow_list(&self) -> Vec<String> {
+        let mut items = Vec::new();
+        let mut add = |key: &str, values: &mut dyn Iterator<Item = &String>| {
+            items.extend(values.map(|value| format!("{key}:{value}")));
+        };
+        if let Some(aws) = &self.aws_iam {
+            add("aws_iam:iamrole", &mut aws.roles.iter());
+        }
+        if let Some(aws) = &self.aws_iid {
+            add("aws_iid:account_id", &mut aws.table.account_ids.iter());
+        }
+        if let Some(azure) = &self.azure_imds {
+            add("azure_imds:subscription-id", &mut azure.tenants.keys());
+        }
+        if let Some(gcp) = &self.gcp_iit {
+            add("gcp_iit:project-id", &mut gcp.projects.iter());
+        }
+        add(
+            "k8s_psat:cluster",
+            &mut self.k8s_psat.iter().map(|one| &one.name),
+        );
+        items
+    }
+
     /// Returns true if the configuration file enables this attestor.
     #[must_use]
     pub fn is_configured(&self, kind: AttestorKind) -> bool {
@@ -197,5 +223,34 @@ impl Attestors {
                 accepted_methods: accepted_methods.join(", "),
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
+
+    use super::*;
+
+    #[test]
+    fn the_allow_list_has_the_selector_of_each_account() {
+        let role = "arn:aws:iam::123456789012:role/web";
+        let subscription = "22222222-bbbb-4bbb-8bbb-222222222222";
+        let tenant = serde_json::json!({ "subscriptions": [subscription] });
+        let raw = serde_json::json!({
+            "aws_iam": { "roles": [role] },
+            "aws_iid": { "account_ids": ["123456789012"] },
+            "azure_imds": { "tenants": { "11111111-aaaa-4aaa-8aaa-111111111111": tenant } },
+            "gcp_iit": { "projectid_allow_list": ["shop-prod"] },
+        });
+        let raw: RawAttestation = serde_json::from_value(raw).unwrap();
+        let settings = raw.check(&mut |key, problem| panic!("{key} {problem}"));
+        let expected = [
+            &format!("aws_iam:iamrole:{role}"),
+            "aws_iid:account_id:123456789012",
+            &format!("azure_imds:subscription-id:{subscription}"),
+            "gcp_iit:project-id:shop-prod",
+        ];
+        assert_eq!(settings.allow_list(), expected);
     }
 }

@@ -118,8 +118,8 @@ impl Attestor {
                      prints it on the node"
                 }
                 _ => {
-                    "set attestation.tpm.key_type on the node to a key that has a certificate, or remove \
-                     attestation.tpm.ca_bundle_paths on the servers"
+                    "on the node, set attestation.tpm.ek_certificate_path to the manufacturer's certificate, or \
+                     attestation.tpm.key_type to a key that has one; or remove attestation.tpm.ca_bundle_paths on the servers"
                 }
             };
             AttestationError::Refused(format!("{error}: {next}"))

@@ -20,6 +20,7 @@ use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::structure::{CertificateParts, PublicKeyParts};
 use mintmark_identity::svid::x509::subject::common_name;
+use mintmark_identity::svid::x509::usability::check_node_authorities;
 use mintmark_identity::svid::x509::verify::foreign::{
     NonSvidCertificate, verify_non_svid_certificate,
 };
@@ -131,7 +132,15 @@ impl X509PopAttestor {
                 parse_certificates(&text).map_err(|error| error_text::describe_with_causes(&error))
             });
             match read {
-                Ok(certificates) => all.extend(certificates),
+                Ok(certificates) => {
+                    if let Err(problem) =
+                        check_node_authorities(&certificates, self.host.clock.now())
+                        && request_log::may_log_server_state(&problem)
+                    {
+                        tracing::warn!(file = %file.display(), problem, "an x509pop CA cannot be used");
+                    }
+                    all.extend(certificates);
+                }
                 Err(error) => {
                     let file = file.display().to_string();
                     if request_log::may_log_server_state(&file) {

@@ -121,6 +121,7 @@ impl MemberPoller {
                 &member,
                 CALL_TIMEOUT,
                 || pb::CompareRequest {
+                    check_unseal: false,
                     marks: self
                         .digests
                         .latest_own_digests()
@@ -197,6 +198,9 @@ impl PeerService {
             self.digests.record_member_digests(node, &theirs);
         }
         self.member_health.record_poll_by(node);
+        if request.check_unseal {
+            self.member_health.request_unseal_check();
+        }
         let mut told = self.digests.latest_own_digests();
         told.extend(self.digests.own_digests_for(&theirs));
         pb::CompareResponse {

@@ -321,10 +321,15 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 
     /// Fetches the current health of the reachable members, and returns those that no longer respond.
-    pub fn refresh_member_health(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
+    pub fn refresh_member_health(&self, check_unseal: bool) -> BoxFuture<'_, BTreeSet<NodeId>> {
         let mut others = self.reachable_members();
         others.remove(&self.node_id());
-        refresh_health(&self.0.membership, &self.0.member_health, &others)
+        refresh_health(
+            &self.0.membership,
+            &self.0.member_health,
+            others,
+            check_unseal,
+        )
     }
 
     /// Returns true if a write to the Raft log has exceeded the stall timeout.
@@ -705,10 +710,11 @@ async fn wait_for_shutdown(tasks: &Tasks) {
 fn probe_members<'a>(
     membership: &'a MembershipChanges,
     members: &BTreeSet<NodeId>,
+    check_unseal: bool,
     record: impl Fn(NodeId, pb::CompareResponse) + Copy + Send + 'a,
 ) -> BoxFuture<'a, BTreeSet<NodeId>> {
     let asked = members.iter().copied().map(|node| async move {
-        let Some(answer) = membership.ask(node).await else {
+        let Some(answer) = membership.ask(node, check_unseal).await else {
             return Some(node);
         };
         record(node, answer);
@@ -718,13 +724,30 @@ fn probe_members<'a>(
     Box::pin(async move { answers.await.into_iter().flatten().collect() })
 }
 
+/// With `check_unseal`, also starts an unseal check on this server and on `members`, and waits for the results.
 fn refresh_health<'a>(
     membership: &'a MembershipChanges,
     health: &'a MemberHealth,
-    members: &BTreeSet<NodeId>,
+    members: BTreeSet<NodeId>,
+    check_unseal: bool,
 ) -> BoxFuture<'a, BTreeSet<NodeId>> {
-    probe_members(membership, members, move |node, answer| {
-        health.record_health(node, answer.health);
+    /// Slightly longer than the timeout of a key service.
+    const WAIT_MAX: Duration = Duration::from_secs(12);
+    const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+    let record = move |node, answer: pb::CompareResponse| health.record_health(node, answer.health);
+    Box::pin(async move {
+        if check_unseal {
+            health.request_unseal_check();
+        }
+        let started = tokio::time::Instant::now();
+        let silent = probe_members(membership, &members, check_unseal, record).await;
+        let mut members = &members - &silent;
+        while check_unseal && health.is_checking_unseal(&members) && started.elapsed() < WAIT_MAX {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            members = &members - &probe_members(membership, &members, false, record).await;
+        }
+        silent
     })
 }
 
@@ -733,7 +756,7 @@ fn probe_formats<'a>(
     formats: &'a MemberFormatVersions,
     members: BTreeSet<NodeId>,
 ) -> BoxFuture<'a, Option<u32>> {
-    let unresponsive = probe_members(membership, &members, move |node, answer| {
+    let unresponsive = probe_members(membership, &members, false, move |node, answer| {
         formats.record_format_version(node, answer.format);
     });
     Box::pin(async move {

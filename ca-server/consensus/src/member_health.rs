@@ -2,13 +2,14 @@
 //!
 //! The reports are purely informational. They are limited in size, so that one member cannot exhaust another's memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mintmark_proto::issuance::{IssuanceBlockers, is_disk_full};
-use mintmark_proto::mintmark::cluster::v1::Health;
+use mintmark_proto::mintmark::cluster::v1::{CredentialHealth, Health, UnsealCheck};
 use mintmark_state::{DAMAGED_OBJECTS_MAX, SERVERS_MAX};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 
 use super::type_config::NodeId;
 
@@ -30,6 +31,11 @@ struct KnownHealth {
     own_blockers: Option<(IssuanceBlockers, i64)>,
     unreturned_polls: BTreeMap<NodeId, u32>,
     others: BTreeMap<NodeId, Health>,
+    credentials: Vec<CredentialHealth>,
+    unseal_check: Option<UnsealCheck>,
+    /// Whether a check was requested after the latest one started.
+    is_unseal_check_due: bool,
+    unseal_check_waker: Arc<Notify>,
 }
 
 impl MemberHealth {
@@ -45,6 +51,8 @@ impl MemberHealth {
     pub fn own_health(&self) -> Health {
         let known = self.lock();
         let mut health = known.own.clone();
+        health.credentials.clone_from(&known.credentials);
+        health.unseal_check = known.unseal_check.clone();
         if let Some((blockers, clock_offset_ms)) = &known.own_blockers {
             health.report_blockers(blockers);
             health.clock_offset_ms = *clock_offset_ms;
@@ -55,6 +63,41 @@ impl MemberHealth {
             .filter(|(_, count)| **count > UNRETURNED_POLLS_MAX);
         health.unheard_members = unheard.map(|(node, _)| *node).collect();
         health
+    }
+
+    pub fn set_credentials(&self, credentials: Vec<CredentialHealth>) {
+        self.lock().credentials = credentials;
+    }
+
+    pub(super) fn request_unseal_check(&self) {
+        let mut known = self.lock();
+        known.unseal_check.get_or_insert_default().running = true;
+        known.is_unseal_check_due = true;
+        known.unseal_check_waker.notify_one();
+    }
+
+    /// Waits until an operator requests an unseal check. Concurrent requests share one check.
+    pub async fn unseal_check_requested(&self) {
+        let waker = Arc::clone(&self.lock().unseal_check_waker);
+        waker.notified().await;
+        self.lock().is_unseal_check_due = false;
+    }
+
+    pub fn set_unseal_check(&self, mut check: UnsealCheck) {
+        let mut known = self.lock();
+        check.running = known.is_unseal_check_due;
+        known.unseal_check = Some(check);
+    }
+
+    /// Returns true if this server or one of `members` has not finished its unseal check.
+    pub(super) fn is_checking_unseal(&self, members: &BTreeSet<NodeId>) -> bool {
+        let known = self.lock();
+        let check_of = |node| known.others.get(node)?.unseal_check.as_ref();
+        let mut checks = members
+            .iter()
+            .filter_map(check_of)
+            .chain(&known.unseal_check);
+        checks.any(|check| check.running)
     }
 
     /// Returns true if this server's latest report shows a full disk.
@@ -128,7 +171,18 @@ fn bounded(mut health: Health) -> Health {
             *text = short(text);
         }
     }
+    if let Some(check) = &mut health.unseal_check {
+        check.problem = short(&check.problem);
+        check.key = short(&check.key);
+    }
+    health.credentials.truncate(TROUBLES_MAX);
+    for one in &mut health.credentials {
+        for text in [&mut one.kek_service, &mut one.error, &mut one.expiry] {
+            *text = short(text);
+        }
+    }
     if let Some(kek) = &mut health.kek {
+        kek.migration_next_step = short(&kek.migration_next_step);
         kek.migration_error = short(&kek.migration_error);
         kek.copies.truncate(TROUBLES_MAX);
         for copy in &mut kek.copies {

@@ -169,7 +169,7 @@ impl MembershipChanges {
         if node == self.own_node_id {
             return self.leaves.is_complete();
         }
-        let answer = self.ask(node).await;
+        let answer = self.ask(node, false).await;
         answer.is_some_and(|answer| !answer.lacks_leaves)
     }
 
@@ -188,7 +188,7 @@ impl MembershipChanges {
         let staying: Vec<NodeId> = staying.copied().collect();
         let is_there = |voter| async move {
             voter == self.own_node_id
-                || status.has_caught_up(voter) && self.ask(voter).await.is_some()
+                || status.has_caught_up(voter) && self.ask(voter, false).await.is_some()
         };
         let there = join_all(staying.iter().copied().map(is_there)).await;
         let answered = there.iter().filter(|is_there| **is_there).count();
@@ -213,7 +213,8 @@ impl MembershipChanges {
                 .iter()
                 .copied()
                 .filter(|node| *node != self.own_node_id);
-            let asked = others.map(|node| async move { (node, self.ask(node).await.is_some()) });
+            let asked =
+                others.map(|node| async move { (node, self.ask(node, false).await.is_some()) });
             let answers = join_all(asked).await.into_iter();
             let silent = answers.filter(|(_, is_there)| !is_there);
             silent.map(|(node, _)| node).collect()
@@ -221,12 +222,19 @@ impl MembershipChanges {
     }
 
     /// Queries a member's status.
-    pub(super) async fn ask(&self, node: NodeId) -> Option<pb::CompareResponse> {
+    pub(super) async fn ask(
+        &self,
+        node: NodeId,
+        check_unseal: bool,
+    ) -> Option<pb::CompareResponse> {
         let member = self.status.get().remote_member(node)?;
         let asked = self.peers.call(
             &member,
             ANSWER_TIMEOUT,
-            pb::CompareRequest::default,
+            || pb::CompareRequest {
+                check_unseal,
+                ..pb::CompareRequest::default()
+            },
             |mut client, request| async move { client.compare(request).await },
         );
         asked.await.ok()

@@ -26,7 +26,7 @@ pub struct KeyContext {
 pub enum KeyConfig {
     /// The transit engine of Vault or OpenBao.
     #[serde(alias = "openbao")]
-    Vault(vault::TransitConfig),
+    Vault(Box<vault::TransitConfig>),
     /// AWS KMS.
     AwsKms(aws::AwsKmsConfig),
     /// Google Cloud KMS.

@@ -65,7 +65,7 @@ impl ErrorKind {
                 "MM-1461",
                 "wrong_credentials",
                 "has no valid credentials",
-                "Replace the credentials; files are read again without a restart",
+                "Replace the credentials; files are read again without a restart, except for systemd credentials",
             ),
             Self::PermissionDenied => (
                 "MM-1462",

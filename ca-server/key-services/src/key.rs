@@ -12,7 +12,7 @@ use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::svid::x509::structure::PublicKeyParts;
 use rustls_pki_types::alg_id;
 
-use crate::{ErrorKind, KeyServiceError};
+use crate::{CredentialLifetime, ErrorKind, KeyServiceError};
 
 /// A key in a key service. Wrapping keys support `wrap` and `unwrap`, and signing keys support the remaining methods.
 ///
@@ -21,6 +21,20 @@ use crate::{ErrorKind, KeyServiceError};
 pub trait KeyService: Send + Sync + fmt::Debug {
     /// Returns the backend and key name for use in messages, such as `Vault key transit/mintmark`.
     fn name(&self) -> String;
+
+    /// Renews credentials that expire when they are not used, and reports how long they last. Backends that obtain their
+    /// credentials on demand have nothing to do.
+    async fn keep_alive(&self) -> Result<CredentialLifetime, KeyServiceError> {
+        Ok(CredentialLifetime::default())
+    }
+
+    /// Ends the pause after a rejected login, at an operator's request.
+    async fn allow_retry(&self) {}
+
+    /// Fails if the service reports that the credentials may not sign. Not all services can report that.
+    async fn check_sign_permission(&self) -> Result<(), KeyServiceError> {
+        Ok(())
+    }
 
     /// Encrypts a secret of up to 64 bytes, bound to `associated_data`.
     async fn wrap(

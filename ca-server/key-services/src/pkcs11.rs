@@ -33,6 +33,9 @@ const PROGRAM: &str = "mintmark-pkcs11";
 /// Timeout for loading the module, logging in and performing one operation.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const IV_BYTES: usize = 12;
+/// Some tokens generate a longer IV. A suffix of the stored key ID marks such a ciphertext.
+const LONG_IV_BYTES: usize = 16;
+const LONG_IV_SUFFIX: &str = ",iv=16";
 /// The DigestInfo that precedes a SHA-256 digest in an RSA signature (RFC 8017 section 9.2).
 const SHA256_DIGEST_INFO: &[u8] =
     b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
@@ -223,8 +226,12 @@ impl KeyService for Pkcs11Key {
                 key_id,
                 iv,
                 ciphertext,
-            } if iv.len() == IV_BYTES => Ok(Wrapped {
-                key_id,
+            } => Ok(Wrapped {
+                key_id: match iv.len() {
+                    IV_BYTES => key_id,
+                    LONG_IV_BYTES => key_id + LONG_IV_SUFFIX,
+                    _ => return Err(self.unexpected()),
+                },
                 ciphertext: [iv, ciphertext].concat(),
             }),
             _ => Err(self.unexpected()),
@@ -236,10 +243,14 @@ impl KeyService for Pkcs11Key {
         wrapped: &Wrapped,
         associated_data: &[u8],
     ) -> Result<SecretBytes, KeyServiceError> {
-        let (iv, ciphertext) = (wrapped.ciphertext.split_at_checked(IV_BYTES))
+        let (key_id, iv_bytes) = match wrapped.key_id.strip_suffix(LONG_IV_SUFFIX) {
+            Some(key_id) => (key_id, LONG_IV_BYTES),
+            None => (wrapped.key_id.as_str(), IV_BYTES),
+        };
+        let (iv, ciphertext) = (wrapped.ciphertext.split_at_checked(iv_bytes))
             .ok_or_else(|| self.error(ErrorKind::InvalidCiphertext, "it is truncated"))?;
         let operation = Operation::Decrypt {
-            key_id: wrapped.key_id.clone(),
+            key_id: key_id.to_owned(),
             iv: iv.to_vec(),
             associated_data: associated_data.to_vec(),
             ciphertext: ciphertext.to_vec(),

@@ -6,7 +6,9 @@ mod response;
 mod transit;
 
 pub use self::client::VaultClient;
-pub use self::connection::{AppRoleConfig, ConnectionConfig, KubernetesLoginConfig, checked_path};
+pub use self::connection::{
+    AppRoleConfig, CertLoginConfig, ConnectionConfig, KubernetesLoginConfig, checked_path,
+};
 pub use self::response::parse_response;
 pub use self::transit::{KeyDescription, TransitConfig, TransitKey};
 

@@ -32,6 +32,7 @@ use mintmark_proto::mintmark::raft::v1::{
     CreateEntries, DeleteEntries, ItemResult, Refusal, UpdateEntries, command,
 };
 use mintmark_proto::mintmark::state::v1::Entry;
+use mintmark_queries::certificate_names::describe_unusable_names;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_state::{ENTRY_BATCH_MAX, State};
@@ -358,6 +359,12 @@ impl EntryChanges {
                 created_at: current.map_or(wanted.created_at, |current| current.created_at),
                 ..wanted.clone()
             };
+            // The entry is still written: a pod may need only JWT-SVIDs, and cannot choose the names of its Services.
+            if let Some(problem) = describe_unusable_names(state, &next) {
+                let by = view.resource_uid_of(&wanted.id, owner);
+                plan.outcomes
+                    .extend(by.map(|by| (by, EntryOutcome::UnusableName(problem))));
+            }
             if current == Some(&next) {
                 continue;
             }

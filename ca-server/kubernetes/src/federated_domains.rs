@@ -13,6 +13,7 @@ use mintmark_identity::bundle::Bundle;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::partner_bundle::parse_bundle;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::svid::x509::usability::check_bundle;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_k8s::object::ObjectMetadata;
 use mintmark_k8s::{KubernetesClient, ObjectChange};
@@ -206,9 +207,23 @@ impl FederationReconciler {
         let own = wanted.skipped_keys.iter();
         let own = own.map(|key| format!("trustDomainBundle: {key}"));
         self.consensus.read(|state| {
-            let known = state.federated_domain(&wanted.trust_domain).into_iter();
-            own.chain(known.flat_map(|one| one.dropped_keys().cloned()))
-                .collect()
+            let known = state.federated_domain(&wanted.trust_domain);
+            // The resource's bundle may expire once a newer one has been fetched.
+            let now = self.host.clock.now();
+            let expired = match known.and_then(|one| one.bundle()) {
+                Some(stored) => check_bundle(stored, now).err(),
+                None => wanted
+                    .bundle
+                    .as_ref()
+                    .and_then(|given| check_bundle(given, now).err()),
+            };
+            own.chain(
+                known
+                    .into_iter()
+                    .flat_map(|one| one.dropped_keys().cloned()),
+            )
+            .chain(expired)
+            .collect()
         })
     }
 

@@ -181,13 +181,6 @@ impl PodCertificateSigner {
         consensus.read(|state| state.entry_for_pod(pod, now).is_some())
     }
 
-    fn is_agent_banned(&self, pod: &ScheduledPod) -> bool {
-        self.consensus.read(|state| {
-            let record = state.agent_record(&pod.agent_id);
-            record.is_some_and(|record| record.banned)
-        })
-    }
-
     async fn answer(&self, request: &CertificateRequest) -> Result<(), PodCertificateError> {
         let csr = match VerifiedCsr::verify(&request.csr()?) {
             Ok(csr) => csr,
@@ -212,11 +205,14 @@ impl PodCertificateSigner {
             .await;
         let signed = match issued {
             Ok(signed) => signed,
-            // Creating an entry would not help.
-            Err(IssueError::NoPodEntry) if self.is_agent_banned(&pod) => {
-                return Err(PodCertificateError::AgentBanned(pod.agent_id.to_string()));
-            }
             Err(IssueError::NoPodEntry) => {
+                let consensus = &self.consensus;
+                let banned =
+                    consensus.read(|state| state.banned_agent_of_node(&pod.agent_id).cloned());
+                // Creating an entry would not help.
+                if let Some(agent) = banned {
+                    return Err(PodCertificateError::AgentBanned(agent.to_string()));
+                }
                 let advice = self.consensus.read(|state| explain_entries(state, &pod));
                 let pod = Box::new(pod);
                 return Err(PodCertificateError::NoEntry { pod, advice });

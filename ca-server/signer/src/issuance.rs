@@ -33,6 +33,7 @@ use mintmark_identity::svid::x509::{CaCertificate, Serial, VerifiedCsr};
 use mintmark_identity::validity::{DurationText, Validity};
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, actor};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
+use mintmark_queries::certificate_names::active_name_rules;
 use mintmark_queries::entry_delta::entry_count_of_agent;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::work_queue::WorkSlot;
@@ -273,9 +274,19 @@ impl SvidIssuer {
         dns_names: &'a [String],
     ) -> BoxFuture<'a, Result<SignedX509, IssueError>> {
         Box::pin(async move {
+            // Only Istio's proxies need these names, but no agent can connect to a server without an SVID.
+            let rules = self.consensus.read(active_name_rules);
+            let mut dns_names = dns_names.to_vec();
+            dns_names.retain(|name| {
+                let checked = rules.check_constraints(name);
+                if let Err(problem) = &checked {
+                    tracing::warn!(problem, "the server's SVID omits a name in istio.dns_names");
+                }
+                checked.is_ok()
+            });
             let subject = SvidSubject::Server {
                 node_id: self.keyring.node_id(),
-                dns_names: dns_names.to_vec(),
+                dns_names,
             };
             self.issue_as_server(subject, csr, None).await
         })
@@ -414,6 +425,16 @@ impl SvidIssuer {
             // A mismatch with the entry is the more useful error.
             resolved.check_key(&request.csr)?;
             return Err(IssueError::NoPostQuantumAuthority);
+        }
+        // Otherwise, every retry would log and sign a certificate that then fails verification.
+        if !resolved.dns_names.is_empty() && !active.issuing_authority.intermediates.is_empty() {
+            let rules = self.consensus.read(active_name_rules);
+            let checked = resolved
+                .dns_names
+                .iter()
+                .try_for_each(|name| rules.check_constraints(name));
+            checked
+                .map_err(|problem| IssueError::Profile(ProfileError::ForbiddenDnsName(problem)))?;
         }
         // An upstream CA may have issued a certificate that outlives the authority.
         resolved.validity = resolved.validity.intersection(active.validity);

@@ -54,6 +54,7 @@ mod admission;
 mod audit_log_key;
 pub mod authority;
 pub mod backup;
+mod credentials;
 pub mod issuance;
 mod new_cluster;
 mod records;

@@ -6,7 +6,9 @@
 
 pub mod kek;
 pub(crate) mod kek_keeper;
+mod kek_migration;
 pub(crate) mod keyring;
+mod next_start;
 pub(crate) mod seal;
 pub(crate) mod trust_domain_key;
 pub(crate) mod wrap;
@@ -25,12 +27,14 @@ use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use parking_lot::Mutex;
 use thiserror::Error;
+use tokio::time::Instant;
 
 use self::kek::{KekError, KekSettings, SealedKeyPair};
 #[cfg(any(test, feature = "testing"))]
 use self::kek::{KekServices, KekSource};
 use self::seal::{SealContext, SealError, SealKey};
 use self::wrap::{VaultKeyPair, VaultPublicKey, WrapContext, WrapError};
+use crate::credentials::CredentialChecks;
 
 /// An error using the vault.
 #[derive(Debug, Error)]
@@ -57,6 +61,7 @@ pub struct Vault {
     file: PathBuf,
     public_key: VaultPublicKey,
     state: Mutex<VaultState>,
+    pub(crate) credentials: CredentialChecks,
 }
 
 struct VaultState {
@@ -65,6 +70,8 @@ struct VaultState {
     /// Keyed by cluster ID and version. A server only ever belongs to one cluster.
     data_keys: BTreeMap<(Vec<u8>, u32), DataKey>,
     health: KekHealth,
+    /// When the server started, if the current staged file unsealed it then.
+    staged_opened_at: Option<Instant>,
 }
 
 /// The sealed file and the settings needed to decrypt it. A migration replaces both.
@@ -115,7 +122,7 @@ impl Vault {
         entropy: &dyn Entropy,
     ) -> Result<Self, OpenVaultError> {
         let services = KekServices::new();
-        Self::open_locally(disk, file, KekSettings { local, services }, entropy)
+        Self::open_locally(disk, file, KekSettings::new(local, services), entropy)
     }
 
     fn open_locally(
@@ -126,8 +133,16 @@ impl Vault {
     ) -> Result<Self, OpenVaultError> {
         let source = &settings.local;
         if let Some(sealed) = SealedKeyPair::read(disk, file)? {
-            let pair = sealed.open(disk, source)?;
-            return Ok(Self::new(file, settings, sealed, pair));
+            let (pair, staged_opened_at) = match sealed.open_staged(disk, source) {
+                Some(pair) => (Some(pair), Some(Instant::now())),
+                None => (sealed.open(disk, source)?, None),
+            };
+            let migration_at_ms = kek_migration::last_completed(disk, file, &sealed);
+            let mut vault = Self::new(file, settings, sealed, pair);
+            let state = vault.state.get_mut();
+            state.health.migration_at_ms = migration_at_ms;
+            state.staged_opened_at = staged_opened_at;
+            return Ok(vault);
         }
         source.create_if_absent(disk, entropy)?;
         let made = SealedKeyPair::create(disk, file, source, entropy)?;
@@ -142,20 +157,18 @@ impl Vault {
         pair: Option<VaultKeyPair>,
     ) -> Self {
         let public_key = sealed.public_key().clone();
-        let health = KekHealth {
-            migration_at_ms: sealed.migration_at_ms.unwrap_or_default(),
-            ..KekHealth::default()
-        };
         let mut state = VaultState {
             protection: Arc::new(Protection { sealed, settings }),
             pair: pair.map(Arc::new),
             data_keys: BTreeMap::new(),
-            health,
+            health: KekHealth::default(),
+            staged_opened_at: None,
         };
         state.reset_copy_health(0);
         Self {
             file: file.to_owned(),
             public_key,
+            credentials: CredentialChecks::default(),
             state: Mutex::new(state),
         }
     }
@@ -199,7 +212,12 @@ impl Vault {
             return Ok(true);
         }
         let protection = self.protection();
-        let Some(pair) = protection.sealed.open(disk, &protection.settings.local)? else {
+        let (sealed, source) = (&protection.sealed, &protection.settings.local);
+        let pair = match sealed.open_staged(disk, source) {
+            None => sealed.open(disk, source)?,
+            staged => staged,
+        };
+        let Some(pair) = pair else {
             return Ok(false);
         };
         self.lock().pair = Some(Arc::new(pair));

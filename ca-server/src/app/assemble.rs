@@ -243,6 +243,9 @@ fn start_cluster_jobs(
     let data_dir = config.data_dir.clone();
     let job = watch_upstream(rotation(), server.job_failures.clone(), data_dir, stop());
     tasks.spawn("upstream authority", job);
+    let host = server.host.clone();
+    let job = super::upstream::keep_credentials(host, Arc::clone(config), rotation(), stop());
+    tasks.spawn("upstream credentials", job);
     let job = PeerCredentialsJob {
         host: server.host.clone(),
         consensus: consensus(),
@@ -266,8 +269,9 @@ fn start_cluster_jobs(
     tasks.spawn("own record", job);
     let x509pop = config.attestation.x509pop.as_ref();
     let prefix = x509pop.and_then(|settings| settings.svid_prefix().map(str::to_owned));
-    let job = jobs::record_svid_prefix(consensus(), prefix, stop());
-    tasks.spawn("SVID prefix", job);
+    let allow_list = config.attestation.allow_list();
+    let job = jobs::record_attestation(consensus(), prefix, allow_list, stop());
+    tasks.spawn("attestation settings", job);
     let job = jobs::log_config_drift(consensus(), Arc::clone(config), stop());
     tasks.spawn("settings", job);
     kek_fault

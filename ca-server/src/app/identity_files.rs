@@ -165,9 +165,14 @@ pub fn delete_former_membership(
     let identity = data_dir.join(IDENTITY_FILE);
     let mut renewed = disk.list(keys_dir).unwrap_or_default();
     renewed.retain(|name| name.starts_with(RENEWED_KEY_PREFIX));
-    let keys = [PEER_KEY_FILE, VAULT_FILE]
-        .into_iter()
-        .chain(renewed.iter().map(String::as_str));
+    let keys = [
+        PEER_KEY_FILE,
+        VAULT_FILE,
+        "vault.key.staged",
+        "vault.key.migrated",
+    ]
+    .into_iter()
+    .chain(renewed.iter().map(String::as_str));
     for file in std::iter::once(identity).chain(keys.map(|name| keys_dir.join(name))) {
         match disk.remove_file(&file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -14,7 +14,7 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::SealStatus;
 use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_signer::kek::KekError;
-use mintmark_state::{DEFAULT_SVID_PREFIX, FORMAT_GUARDS, State};
+use mintmark_state::{DEFAULT_SVID_PREFIX, FORMAT_FUTURE_NODES, FORMAT_GUARDS, State};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -139,24 +139,34 @@ pub async fn log_config_drift(consensus: Consensus, config: Arc<Config>, stop: C
     }
 }
 
-/// Records the prefix of the SVIDs that this server accepts for node attestation, so that the privilege model treats
-/// them as granting agent identities. Returns once the prefix is in the state.
-pub async fn record_svid_prefix(
+/// Records the SVID prefix and the allow-list by which this server attests nodes, so that the privilege model covers
+/// those nodes. Returns once both are in the state.
+pub async fn record_attestation(
     consensus: Consensus,
-    configured: Option<String>,
+    prefix: Option<String>,
+    allow_list: Vec<String>,
     stop: CancellationToken,
 ) {
-    let configured = configured.filter(|prefix| prefix != DEFAULT_SVID_PREFIX);
-    let prefix = configured.unwrap_or_default();
+    let prefix = prefix
+        .filter(|prefix| prefix != DEFAULT_SVID_PREFIX)
+        .unwrap_or_default();
+    let configured = RecordSvidPrefix { prefix, allow_list };
     let node_id = consensus.node_id();
-    let is_recorded = |state: &State| state.recorded_svid_prefix(node_id) == prefix;
+    let recorded = |state: &State| (state.recorded_attestation(node_id), state.format_version());
     let mut schedule = schedule(stop, CHECK_INTERVAL);
-    // At worst, a stale state causes a previous prefix to remain guarded until the next start.
-    while !consensus.read(is_recorded) && schedule.next().await {
-        if consensus.read(State::format_version) >= FORMAT_GUARDS {
-            let prefix = prefix.clone();
-            let body = command::Body::RecordSvidPrefix(RecordSvidPrefix { prefix });
-            propose_as_server(&consensus, body, "the prefix of exchangeable SVIDs").await;
+    // A stale state could match although an earlier configuration has replaced the record, which would hide nodes.
+    // With nothing to record, it can only leave an earlier record in place until the next start.
+    let has_settings = configured != RecordSvidPrefix::default();
+    while has_settings && consensus.read_index().await.is_err() && schedule.next().await {}
+    while consensus.read(recorded).0 != configured && schedule.next().await {
+        let (current, format) = consensus.read(recorded);
+        let mut next = configured.clone();
+        if format < FORMAT_FUTURE_NODES {
+            next.allow_list.clear();
+        }
+        if format >= FORMAT_GUARDS && next != current {
+            let body = command::Body::RecordSvidPrefix(next);
+            propose_as_server(&consensus, body, "the attestation settings").await;
         }
     }
 }
@@ -187,18 +197,41 @@ mod tests {
     use ca_server_api::testing::TestServer;
 
     #[tokio::test(start_paused = true)]
+    async fn an_allow_list_waits_for_its_format_without_delaying_the_prefix() {
+        let server = TestServer::new().await;
+        let consensus = &server.consensus;
+        let items = vec!["gcp_iit:project-id:shop".to_owned()];
+        for (format, expected) in [(FORMAT_GUARDS, &[][..]), (FORMAT_FUTURE_NODES, &items[..])] {
+            server
+                .apply(command::Body::RaiseFormat(RaiseFormat { format }))
+                .await;
+            let (prefix, stop) = (Some("/racks/".to_owned()), CancellationToken::new());
+            let job = record_attestation(consensus.clone(), prefix, items.clone(), stop);
+            let ended = tokio::time::timeout(CHECK_INTERVAL * 5, job).await;
+            assert_eq!(ended.is_err(), expected.is_empty());
+            let node_id = consensus.node_id();
+            let record = consensus.read(|state| state.recorded_attestation(node_id));
+            assert_eq!(
+                (&*record.prefix, &*record.allow_list),
+                ("/racks/", expected)
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_custom_svid_prefix_is_recorded_once_the_format_allows_it() {
         let server = TestServer::new().await;
         let consensus = &server.consensus;
         let record = async |prefix: &str| {
-            record_svid_prefix(
+            record_attestation(
                 consensus.clone(),
                 Some(prefix.to_owned()),
+                Vec::new(),
                 CancellationToken::new(),
             )
             .await;
             let node_id = consensus.node_id();
-            let recorded = |state: &State| state.recorded_svid_prefix(node_id).to_owned();
+            let recorded = |state: &State| state.recorded_attestation(node_id).prefix;
             consensus.read(recorded)
         };
         assert_eq!(record(DEFAULT_SVID_PREFIX).await, "");

@@ -202,8 +202,15 @@ impl Config {
         if !faults.is_empty() {
             return Err(ConfigErrors::from(faults).into());
         }
-        let local = self.kek.clone();
-        Ok(KekSettings { local, services })
+        Ok(KekSettings {
+            local: self.kek.clone(),
+            services,
+            tables: self.kek_services.clone(),
+            credentials_dir: self
+                .environment
+                .get("CREDENTIALS_DIRECTORY")
+                .map(PathBuf::from),
+        })
     }
 }
 

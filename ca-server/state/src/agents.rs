@@ -11,9 +11,12 @@ pub(crate) mod evictions;
 pub(crate) mod instances;
 pub(crate) mod join_tokens;
 mod lost_agents;
+pub(crate) mod machines;
+pub(crate) mod node_limit;
 pub(crate) mod node_names;
 pub(crate) mod pending_agents;
 pub(crate) mod tpm_enrolments;
+mod unban;
 pub(crate) mod unknown_agents;
 
 use std::collections::BTreeMap;
@@ -37,17 +40,20 @@ pub(crate) use mintmark_records::join_token::{
 };
 
 use self::instances::instance_name;
+use self::machines::machine_name;
 use self::tpm_enrolments::TPM_METHOD;
 use crate::State;
 use crate::audit::changes::{Fields, diff};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::event::Event;
 use crate::core::format::{
-    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3,
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_MACHINE_BANS, FORMAT_PENDING_AGENTS,
+    FORMAT_RELEASE_0_3,
 };
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::core::snapshot::SnapshotError;
+use crate::kubernetes::connected_cluster::cluster_of_agent;
 
 /// How long an agent can be offline before it must attest again.
 pub const RESUME_OFFLINE_MAX: Duration = Duration::from_secs(30 * 86_400);
@@ -80,6 +86,8 @@ pub(crate) struct CheckedAttestation {
     agent: SpiffeId,
     key: [u8; 32],
     selectors: Selectors,
+    /// The expired agent that makes room for this one.
+    replaces: Option<SpiffeId>,
 }
 
 /// All attested nodes.
@@ -89,6 +97,10 @@ pub(crate) struct AttestedAgents {
     by_selector: SortedMultimap<Selector, SpiffeId>,
     /// Agents on cloud VMs, by the instance's name.
     by_instance: SortedMultimap<String, SpiffeId>,
+    /// Agents by [`machine_name`].
+    by_machine: SortedMultimap<String, SpiffeId>,
+    /// Kubernetes agents, by their cluster's name.
+    by_cluster: SortedMultimap<String, SpiffeId>,
     /// Join token agents, keyed by token hash. Entries in this index outlive the token.
     by_token: BTreeMap<[u8; 32], SpiffeId>,
 }
@@ -158,6 +170,12 @@ impl AttestedAgents {
         if let Some(name) = instance_name(&node.record.instance) {
             self.by_instance.insert(&name.to_owned(), &id);
         }
+        if let Some(name) = machine_name(&id, &node.record.instance, &node.selectors) {
+            self.by_machine.insert(&name, &id);
+        }
+        if let Some(name) = cluster_of_agent(&id) {
+            self.by_cluster.insert(&name.to_owned(), &id);
+        }
         self.by_id.insert(id, node);
     }
 
@@ -171,6 +189,12 @@ impl AttestedAgents {
         }
         if let Some(name) = instance_name(&node.record.instance) {
             self.by_instance.remove(&name.to_owned(), id);
+        }
+        if let Some(name) = machine_name(id, &node.record.instance, &node.selectors) {
+            self.by_machine.remove(&name, id);
+        }
+        if let Some(name) = cluster_of_agent(id) {
+            self.by_cluster.remove(&name.to_owned(), id);
         }
         Some(node)
     }
@@ -281,6 +305,9 @@ impl State {
         if let Some(banned) = self.banned_agent_of_certificate(&selectors) {
             return Err(CommandRefusal::agent_banned(banned));
         }
+        if self.format_version() >= FORMAT_MACHINE_BANS {
+            self.check_machine_not_banned(body)?;
+        }
         self.check_token_use(&agent, body, &key, now)?;
         if body.instance.is_empty() {
             self.nodes.check_reattestation(&agent, &key)?;
@@ -295,6 +322,7 @@ impl State {
             None => self.witnesses.check_witness_quorum_for_new_identity(now)?,
         }
         Ok(CheckedAttestation {
+            replaces: self.check_node_limit(&agent, now)?,
             agent,
             key,
             selectors,
@@ -323,7 +351,11 @@ impl State {
             agent,
             key,
             selectors,
+            replaces,
         } = self.check_attestation(body, context.now)?;
+        if let Some(expired) = replaces {
+            self.remove_expired_agent(context, expired);
+        }
         let alias = self.tokens.consume_token(&agent, body, &key);
         let old = self
             .nodes
@@ -438,39 +470,52 @@ impl State {
         body: &BanAgent,
     ) -> Decision<CommandResult> {
         let agent = self.parse_agent_id(&body.agent_id)?;
-        self.log_agent_change(&agent, None);
-        let Some(record) = self.nodes.get_mut(&agent) else {
+        let Some(record) = self.record_ban(context, &agent, "") else {
             return Err(CommandRefusal::no_agent(agent));
         };
-        record.banned = true;
-        record.current_serial.clear();
-        record.pending_serial.clear();
-        let node = Some(record.clone());
-        // Otherwise the agent could attest again with its join token.
-        self.tokens.expire_for_agent(&agent, context.now);
-        let leaf = Leaf {
-            attestation: self.banned_evidence(&agent),
-            ..leaf_with_subject(context, "agent.ban", body.agent_id.clone())
-        };
-        self.append_leaf(context, leaf);
-        context.emit(Event::AgentBanned(agent));
+        self.extend_ban(context, &agent);
         Ok(CommandResult {
-            node,
+            node: Some(record),
             ..CommandResult::default()
         })
     }
 
-    /// A ban also applies to the agent's certificate or instance under any other ID. The audit leaf records the
-    /// certificate or instance, so that a restore can reapply the ban.
+    /// Bans one agent, and returns its record. `reason` is empty if an operator named this agent.
+    fn record_ban(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        agent: &SpiffeId,
+        reason: &str,
+    ) -> Option<AttestedNode> {
+        self.log_agent_change(agent, None);
+        let record = self.nodes.get_mut(agent)?;
+        record.banned = true;
+        record.current_serial.clear();
+        record.pending_serial.clear();
+        let record = record.clone();
+        // Otherwise the agent could attest again with its join token.
+        self.tokens.expire_for_agent(agent, context.now);
+        let leaf = Leaf {
+            attestation: self.banned_evidence(agent),
+            reason: reason.to_owned(),
+            ..leaf_with_subject(context, "agent.ban", agent.to_string())
+        };
+        self.append_leaf(context, leaf);
+        context.emit(Event::AgentBanned(agent.clone()));
+        Some(record)
+    }
+
+    /// A ban also applies to the agent's certificate, Kubernetes node or instance under any other ID. The audit leaf
+    /// records it, so that a restore can reapply the ban.
     fn banned_evidence(&self, agent: &SpiffeId) -> Option<Attestation> {
         let node = self.nodes.get(agent);
         let node = node.filter(|_| self.format_version() >= FORMAT_GUARDS)?;
         let mut selectors = node.selectors.iter();
-        let certificate = selectors.find(|one| is_certificate_selector(one));
+        let selector = selectors.find(|one| self.is_machine_selector(one));
         let instance = instance_name(&node.record.instance).map(str::to_owned);
         Some(Attestation {
             method: node.record.attestation_type.clone(),
-            shown: vec![certificate.map(ToString::to_string).or(instance)?],
+            shown: vec![selector.map(ToString::to_string).or(instance)?],
             ..Attestation::default()
         })
     }
@@ -484,6 +529,7 @@ impl State {
         if self.nodes.get(&agent).is_none() {
             return Err(CommandRefusal::no_agent(agent));
         }
+        self.record_unban(context, body)?;
         Ok(CommandResult {
             node: self.remove_agent(context, agent, ""),
             ..CommandResult::default()

@@ -559,7 +559,10 @@ impl State {
         }
         self.check_format(FORMAT_POST_QUANTUM)?;
         // A join token's alias is a child of its agent, so validation does not recognize it as an alias.
-        let names_node = entry.selectors.iter().any(|one| one.kind() == "spiffe_id");
+        let names_node = entry
+            .selectors
+            .iter()
+            .any(|one| one.kind() == mintmark_identity::selector::AGENT_ID_SELECTOR);
         if names_node && !entry.key_type.as_field().is_empty() {
             return Err(CommandRefusal::node_name_with_key_type(&entry.spiffe_id));
         }
@@ -872,7 +875,10 @@ impl State {
     }
 
     /// Returns the entries with this SPIFFE ID.
-    pub fn entries_by_spiffe_id(&self, id: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
+    pub fn entries_by_spiffe_id(
+        &self,
+        id: &SpiffeId,
+    ) -> impl Iterator<Item = &RegistrationEntry> + use<'_> {
         self.entries.with_spiffe_id(id)
     }
 

@@ -8,7 +8,7 @@
 //! A cluster that has no record is assumed to be defined in the servers' configuration file, and is not confined. For
 //! this reason, the record of a deleted cluster is retained.
 
-mod commands;
+pub(crate) mod commands;
 pub(crate) mod connected_cluster;
 
 use std::collections::BTreeMap;

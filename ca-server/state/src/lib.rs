@@ -40,6 +40,8 @@ pub use agents::evictions::EVICTIONS_MAX;
 pub use agents::join_tokens::{
     JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
 };
+pub use agents::machines::pod_identity_prefix;
+pub use agents::node_limit::CLUSTER_NODES_MAX;
 pub use agents::node_names::{NAMESAKES_MAX, NodeNameConflict, names_its_parent};
 pub use agents::pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
 pub use agents::unknown_agents::UnknownAgentAction;
@@ -84,10 +86,11 @@ pub use core::command::{
 pub use core::event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
 pub use core::format::{
     FORMAT_AUDIT_ARCHIVE, FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT,
-    FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS,
-    FORMAT_KUBERNETES_CLUSTERS, FORMAT_MESH_PROXIES, FORMAT_NEWEST, FORMAT_NON_VOTERS,
-    FORMAT_OFFLINE_CA, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3, FORMAT_ROTATION_DEADLINES,
-    FORMAT_TOKENLESS_JOINS, FORMAT_WITNESSES,
+    FORMAT_COMPACT_AUDIT_LOG, FORMAT_ENTRY_OWNERS, FORMAT_EPOCHS, FORMAT_FIRST,
+    FORMAT_FUTURE_NODES, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_KUBERNETES_CLUSTERS,
+    FORMAT_MACHINE_BANS, FORMAT_MESH_PROXIES, FORMAT_NEWEST, FORMAT_NON_VOTERS, FORMAT_OFFLINE_CA,
+    FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3, FORMAT_ROTATION_DEADLINES, FORMAT_TOKENLESS_JOINS,
+    FORMAT_WITNESSES,
 };
 pub use core::refusals::{newer_format_needed_message, refusal_code};
 pub use core::snapshot::SnapshotError;
@@ -112,7 +115,9 @@ pub use governance::approvals::{
 };
 pub use governance::grants::GRANTS_MAX;
 pub use governance::operators::OPERATORS_MAX;
-pub use governance::privilege::{DEFAULT_SVID_PREFIX, Holder, Privilege, Step, Target, Via};
+pub use governance::privilege::{
+    Admission, DEFAULT_SVID_PREFIX, Holder, Privilege, Step, Target, Via,
+};
 pub use governance::rights::TRIAL_ENTRY_TTL_MAX;
 pub use governance::sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
 pub use issuance::pods::ScheduledPod;

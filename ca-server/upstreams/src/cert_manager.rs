@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use mintmark_identity::pem;
 use mintmark_k8s::{KubernetesAccess, KubernetesClient, KubernetesError, is_object_name};
-use mintmark_key_services::KeyContext;
+use mintmark_key_services::{CredentialLifetime, Expiry, KeyContext};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_signer::authority::upstream::{
@@ -145,6 +145,22 @@ impl UpstreamAuthority for CertManager {
     async fn check(&self) -> Result<(), UpstreamError> {
         self.own_requests().await?;
         self.check_issuer().await
+    }
+
+    async fn keep_alive(&self) -> Result<CredentialLifetime, UpstreamError> {
+        let lifetime = CredentialLifetime::default();
+        // The kubelet renews a pod's own token.
+        let KubernetesAccess::Kubeconfig(path) = &self.settings.access else {
+            return Ok(lifetime);
+        };
+        let credentials = self.client.current_credentials().await;
+        let (chain, token) = credentials.map_err(unusable_client)?;
+        let name = format!("the credential in {}", path.display());
+        let certificate = chain
+            .first()
+            .and_then(|der| Expiry::of_certificate(&name, der));
+        let token = token.and_then(|token| Expiry::of_jwt(&name, &token));
+        Ok(lifetime.limited_by(certificate).limited_by(token))
     }
 
     async fn sign(&self, request: &SigningRequest) -> Result<SignedIntermediate, UpstreamError> {

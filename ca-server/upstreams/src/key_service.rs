@@ -11,7 +11,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use mintmark_identity::svid::x509::{CaCertificate, Certificate};
 use mintmark_key_services::{
-    ErrorKind, KeyConfig, KeyContext, KeyService, KeyServiceError, PublicKey,
+    CredentialLifetime, ErrorKind, KeyConfig, KeyContext, KeyService, KeyServiceError, PublicKey,
 };
 use mintmark_runtime::disk::Disk;
 use mintmark_signer::authority::upstream::{
@@ -151,11 +151,28 @@ impl UpstreamAuthority for KeyServiceAuthority {
     async fn check(&self) -> Result<(), UpstreamError> {
         let pinned = self.pinned()?;
         let issuer = self.issuer(&pinned)?;
-        self.signing_key.fetch_version(issuer.spki()).await?;
+        self.signing_key.check(issuer.spki()).await?;
         if let Some((key, spki)) = self.ml_dsa_key.as_ref().zip(issuer.alternative_spki()) {
-            key.fetch_version(spki).await?;
+            key.check(spki).await?;
         }
         Ok(())
+    }
+
+    async fn keep_alive(&self) -> Result<CredentialLifetime, UpstreamError> {
+        let first = self.signing_key.service.keep_alive().await;
+        let Some(key) = &self.ml_dsa_key else {
+            return Ok(first?);
+        };
+        // A failure of one service must not let the token of the other expire.
+        let second = key.service.keep_alive().await;
+        Ok(first?.and(second?))
+    }
+
+    async fn allow_retry(&self) {
+        self.signing_key.service.allow_retry().await;
+        if let Some(key) = &self.ml_dsa_key {
+            key.service.allow_retry().await;
+        }
     }
 
     async fn sign(&self, request: &SigningRequest) -> Result<SignedIntermediate, UpstreamError> {
@@ -191,6 +208,11 @@ impl PinnedKey {
     fn new(service: Arc<dyn KeyService>) -> Self {
         let version = Mutex::default();
         Self { service, version }
+    }
+
+    async fn check(&self, spki: &[u8]) -> Result<(), KeyServiceError> {
+        self.fetch_version(spki).await?;
+        self.service.check_sign_permission().await
     }
 
     async fn fetch_version(&self, spki: &[u8]) -> Result<PublicKey, KeyServiceError> {

@@ -6,9 +6,10 @@ use async_trait::async_trait;
 use mintmark_identity::pem;
 use mintmark_identity::svid::x509::Certificate;
 use mintmark_key_services::vault::{
-    AppRoleConfig, ConnectionConfig, KubernetesLoginConfig, VaultClient, checked_path,
+    AppRoleConfig, CertLoginConfig, ConnectionConfig, KubernetesLoginConfig, VaultClient,
+    checked_path,
 };
-use mintmark_key_services::{ErrorKind, KeyContext};
+use mintmark_key_services::{CredentialLifetime, ErrorKind, KeyContext};
 use mintmark_runtime::host::Host;
 use mintmark_signer::authority::upstream::{
     Pinned, SignedIntermediate, SigningRequest, UpstreamAuthority, UpstreamCause, UpstreamError,
@@ -23,9 +24,12 @@ pub struct RawSettings {
     address: Option<String>,
     namespace: Option<String>,
     ca_file: Option<PathBuf>,
+    client_cert_file: Option<PathBuf>,
+    client_key_file: Option<PathBuf>,
     token_file: Option<PathBuf>,
     approle: Option<AppRoleConfig>,
     kubernetes: Option<KubernetesLoginConfig>,
+    cert: Option<CertLoginConfig>,
     mount: Option<String>,
     issuer: Option<String>,
     roots: PathBuf,
@@ -43,9 +47,12 @@ impl RawSettings {
                 address: self.address.clone(),
                 namespace: self.namespace.clone(),
                 ca_file: self.ca_file.clone(),
+                client_cert_file: self.client_cert_file.clone(),
+                client_key_file: self.client_key_file.clone(),
                 token_file: self.token_file.clone(),
                 approle: self.approle.clone(),
                 kubernetes: self.kubernetes.clone(),
+                cert: self.cert.clone(),
             },
             issuer_path: format!("{}/issuer/{}", mount.ok()?, issuer.ok()?),
             roots: self.roots.clone(),
@@ -95,11 +102,6 @@ struct Certified {
     ca_chain: Option<Vec<String>>,
     /// An issuer's comma-separated permitted uses.
     usage: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Capabilities {
-    capabilities: Vec<String>,
 }
 
 impl VaultPki {
@@ -180,20 +182,15 @@ impl UpstreamAuthority for VaultPki {
     async fn check(&self) -> Result<(), UpstreamError> {
         self.check_issuer().await?;
         let path = self.sign_path();
-        let body = json!({ "paths": [path] });
-        let Capabilities { capabilities } =
-            self.client.write("sys/capabilities-self", &body).await?;
-        if capabilities
-            .iter()
-            .any(|one| one == "update" || one == "root")
-        {
-            return Ok(());
-        }
-        let detail = format!("the token lacks `update` on {path}");
-        Err(self
-            .client
-            .error(ErrorKind::PermissionDenied, detail)
-            .into())
+        Ok(self.client.check_update_permission(&path).await?)
+    }
+
+    async fn keep_alive(&self) -> Result<CredentialLifetime, UpstreamError> {
+        Ok(self.client.keep_alive().await?)
+    }
+
+    async fn allow_retry(&self) {
+        self.client.allow_retry().await;
     }
 
     async fn sign(&self, request: &SigningRequest) -> Result<SignedIntermediate, UpstreamError> {

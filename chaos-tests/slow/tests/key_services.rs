@@ -33,6 +33,7 @@ macro_rules! with_both_products {
     )*};
 }
 
+mod client_certificates;
 mod logins;
 mod pkcs11;
 mod pki;

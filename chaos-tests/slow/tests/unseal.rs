@@ -14,5 +14,6 @@
 mod approvals;
 mod auto_unseal;
 mod backend;
+mod credentials;
 mod root;
 mod site;

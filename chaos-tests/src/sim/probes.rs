@@ -169,6 +169,8 @@ async fn run_doctor(world: &SharedWorld, name: &str, host: &Host, admin: Channel
             continue;
         }
         started_at = now;
+        let servers = world.lock().truth.servers.len() as u64;
+        world.lock().unseal_checks += servers;
         let mut findings = check_cluster(admin.clone(), None, &context).await;
         findings.retain(|one| {
             one.severity >= Severity::Warning && !STANDING_FINDINGS.contains(&one.id)

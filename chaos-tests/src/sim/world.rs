@@ -78,6 +78,8 @@ pub struct WorldState {
     pub agent_pins: BTreeMap<String, TrustDomainKeyPin>,
     /// When the driver last requested a run of `doctor` on every server.
     pub doctor_requested_at: Option<Duration>,
+    /// How many unseal checks `doctor` has requested: one for each run and server.
+    pub unseal_checks: u64,
     pub truth: GroundTruth,
     /// The recorded observations.
     pub oracle: Oracle,
@@ -120,6 +122,7 @@ impl SharedWorld {
                 bucket: None,
                 agent_pins: BTreeMap::new(),
                 doctor_requested_at: None,
+                unseal_checks: 0,
                 truth: GroundTruth::default(),
                 oracle: Oracle::default(),
                 trace: EventTrace::default(),

@@ -171,6 +171,10 @@ const ONE_ADMIN: &str =
 const RESOURCE: &str = "escalation::a_resource_gets_only_identities_without_privileges";
 const TENANT: &str = "escalation::a_tenant_gets_only_the_identities_and_secrets_of_its_scopes";
 const DEVELOPER: &str = "escalation::a_developer_gets_only_the_identities_of_its_scopes";
+const APPROVERS: &str =
+    "escalation::review::an_approved_role_reaches_only_those_whom_the_request_showed";
+const POLICY: &str =
+    "escalation::review::nothing_is_obtained_without_being_in_the_input_of_the_policy";
 const RESTORED_HISTORY: &str =
     "invariant::restores_grant_nothing::tests::no_restore_of_a_random_history_grants_anything";
 
@@ -222,6 +226,12 @@ pub const GUARD_BUGS: &[GuardBug] = &[
         "changes::a_dry_run_gets_the_input_of_the_live_policy_for_every_governed_command"),
     guard_bug("entry-deleted-before-the-approval", "An approver can obtain the identity, and delete the entry again before approving.",
         "changes::an_approval_covers_everyone_who_can_obtain_the_identity"),
+    guard_bug("alias-hidden-from-approvers", "A request omits node aliases that no attested node matches.",
+        APPROVERS),
+    guard_bug("eviction-lifts-a-ban-alone", "Evicting a banned agent is treated like any other eviction.",
+        "escalation::the_security_role_gets_nothing_by_revoking_access"),
+    guard_bug("assignment-passes-the-policy", "The policy's input omits what a cluster's assignment leads to.",
+        POLICY),
     // Restores and join tokens.
     guard_bug("ban-lost-in-a-restore", "A restore drops the ban of an agent that the backup does not know.",
         RESTORED_HISTORY),

@@ -271,7 +271,7 @@ fn tables(found: &Explanation, elsewhere: &[&str]) -> Vec<Table> {
     let others = near.chain(remote).map(|(id, entry_id, missing, entry)| {
         let why = match (missing.as_slice(), entry) {
             ([], Some(one)) if one.is_orphaned() => {
-                "no attested node matches its parent ID".to_owned()
+                "no attested node matches its parent ID and may serve it".to_owned()
             }
             ([], Some(one)) if one.agents.is_empty() => one.unavailable_nodes.join(", "),
             ([], _) => "registered for other nodes".to_owned(),

@@ -7,16 +7,20 @@ mod agent;
 pub mod agent_files;
 mod attestors;
 mod aws;
+pub mod certificate_names;
+pub mod certificates;
 mod denied_agent;
 pub mod development;
 mod founding;
 mod google_azure;
+mod kek_credential;
 pub mod kek_services;
 mod kubeconfigs;
 mod machine;
 pub mod named_files;
 mod server_file;
 pub mod server_files;
+mod unit_access;
 pub mod upstream;
 mod workloads;
 
@@ -57,20 +61,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     findings.extend(check_server_config(&config, path, &**disk));
     findings.extend(founding::missing_marker_finding(&config, path, &**disk));
     findings.extend(upstream::finding(&config, &context.host).await);
-    let content = disk.read(path).unwrap_or_default();
-    let needs_services = kek_services::are_in_use(&config, &**disk);
-    let files = named_files::findings(
-        (&content, path),
-        &config.trust_domain,
-        needs_services,
-        &findings,
-        &**disk,
-    );
-    findings.extend(
-        files
-            .into_iter()
-            .filter(|one| one.severity > Severity::Info),
-    );
+    findings.extend(server_file_findings(&config, path, &findings, context));
     findings.extend(aws::access(&config, &context.host).await);
     findings.extend(google_azure::access(&config, &context.host).await);
     findings.push(machine::check_secret_files(&secrets(&config), &**disk));
@@ -92,8 +83,11 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
             let channel = socket_channel(&context.host, &config.listen.admin_socket);
             let key = server_file::kek_location_hint(&config, path);
             let mut reported = check_cluster(channel.clone(), Some((path, &key)), context).await;
+            kek_credential::verify(&mut reported, &config, path, context);
             let is_down = |one: &Finding| one.id == "running" && one.severity > Severity::Ok;
             if !reported.iter().any(is_down) {
+                reported
+                    .extend(Box::pin(certificate_names::findings(&config, &context.host)).await);
                 reported.extend(Box::pin(attestors::finding(&config, channel)).await);
             }
             // Prefer local findings, which have more specific advice.
@@ -102,6 +96,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
                 one.about == name && findings.iter().any(same)
             };
             reported.retain(|one| !is_known(one));
+            upstream::reconcile(name, &mut findings, &mut reported);
             findings.extend(
                 reported
                     .into_iter()
@@ -110,6 +105,23 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Returns the problems of the files that a server's configuration names, other than those in `known`.
+fn server_file_findings(
+    config: &Config,
+    path: &Path,
+    known: &[Finding],
+    context: &Context,
+) -> Vec<Finding> {
+    let disk = &*context.host.disk;
+    let content = disk.read(path).unwrap_or_default();
+    let file = (content.as_slice(), path);
+    let needs_services = kek_services::are_in_use(config, disk);
+    let mut found = named_files::findings(file, &config.trust_domain, needs_services, known, disk);
+    found.extend(certificates::server_findings(config, file, &context.host));
+    found.retain(|one| one.severity > Severity::Info);
+    found
 }
 
 /// Checks the agent described by a configuration file.
@@ -125,10 +137,17 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
         findings.push(check_attestation_evidence(&*method.attestor(&context.host)).await);
     }
     findings.extend(agent_files::findings(&config, disk));
+    let content = disk.read(path).unwrap_or_default();
+    findings.extend(certificates::agent_findings(
+        &config,
+        (&content, path),
+        &context.host,
+    ));
     findings.extend(check_attestor_dependencies(&config, context).await);
     let socket = &config.admin_socket_path;
     if let Err(error) = context.host.network.connect_unix(socket).await {
-        let denied = denied_agent::finding(path, &context.host);
+        let needs_token = !matches!(config.evidence, AttestationEvidence::Method(_));
+        let denied = denied_agent::finding(path, needs_token, &context.host);
         findings
             .push(denied.unwrap_or_else(|| not_running_finding(DaemonRole::Agent, path, &error)));
     } else {

@@ -23,9 +23,11 @@ use node_agent::config::AttestationEvidence;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::checks::{
-    agent_files, check_attestation_evidence, check_attestor_dependencies, check_server_config,
-    kek_services, named_files, server_files, upstream,
+    agent_files, certificate_names, certificates, check_attestation_evidence,
+    check_attestor_dependencies, check_server_config, kek_services, named_files, server_files,
+    upstream,
 };
+use crate::credential_disk::with_credentials;
 
 /// A configuration key that every daemon rejects as unknown.
 const UNKNOWN_KEY_LINE: &str = "no_such_key = 1";
@@ -38,6 +40,7 @@ pub enum ConfigCommand {
     /// Validate the configuration of a server, an agent or `mintmark export` without starting it.
     #[command(after_help = "\
 Files that the configuration refers to are checked too. No key service is contacted, and no PIN is tried.
+If the server is running, its entries are checked against the name constraints of the configured upstream CA.
 
 The exit code is 2 if the daemon would reject the file or a finding is critical. It is 0 for other findings, such as a
 join token file that does not exist yet, or an unreachable kubelet or container engine.
@@ -66,6 +69,7 @@ pub enum DaemonKindArg {
 
 pub fn run(command: ConfigCommand, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
+        let context = &*with_credentials(context);
         let ConfigCommand::Check { file, kind: given } = command;
         // Read only once, because the file may be a pipe.
         let content = context.read(&file)?;
@@ -165,6 +169,12 @@ async fn check_server(
     }
     findings.extend(upstream::local_finding(&config, &context.host).await);
     findings.extend(server_files::findings(&config, &context.host));
+    findings.extend(certificates::server_findings(
+        &config,
+        (content, path),
+        &context.host,
+    ));
+    findings.extend(Box::pin(certificate_names::findings(&config, &context.host)).await);
     let needs_services = kek_services::are_in_use(&config, disk);
     let files = named_files::findings(
         (content, path),
@@ -199,6 +209,12 @@ async fn check_agent(
         ) if named_files::why_hidden(private_key, &*context.host.disk).is_none() => {
             findings.push(check_attestation_evidence(&*method.attestor(&context.host)).await);
         }
+        // Only the TPM can show whether the certificate is for its key.
+        AttestationEvidence::Method(method @ AttestationMethod::Tpm(tpm))
+            if tpm.ek_certificate_path.is_some() =>
+        {
+            findings.push(check_attestation_evidence(&*method.attestor(&context.host)).await);
+        }
         _ => {}
     }
     let files = named_files::findings(
@@ -209,6 +225,11 @@ async fn check_agent(
         &*context.host.disk,
     );
     findings.extend(files);
+    findings.extend(certificates::agent_findings(
+        &config,
+        (content, path),
+        &context.host,
+    ));
     // These services may start later, or the file may be for another machine.
     let dependencies = check_attestor_dependencies(&config, context)
         .await

@@ -15,11 +15,13 @@ use mintmark_doctor::finding::report_findings;
 
 use crate::checks::{self, development};
 use crate::config::daemon_kind;
+use crate::credential_disk::with_credentials;
 use crate::dev_cluster::existing_cluster::ExistingDevCluster;
 
 /// Runs `mintmark doctor`.
 pub fn run(args: DoctorArgs, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
+        let context = &*with_credentials(context);
         let mut findings = Vec::new();
         let is_remote =
             RemoteCluster::from_args_or_context(&context.args, &context.host)?.is_some();

@@ -23,6 +23,7 @@ use tonic::transport::Channel;
 
 use crate::backup::restore_report::{print_restore_report, restore_failure, with_remaining_steps};
 use crate::backup::{LostDenialsArgs, api_key_ids, check_no_server_runs};
+use crate::credential_disk::with_credentials;
 use crate::stopped_server::{give_files_to_service_user, load_stopped_server_config};
 
 /// Arguments of `mintmark cluster recover`.
@@ -42,6 +43,7 @@ pub struct RecoverArgs {
 /// Runs `mintmark cluster recover`.
 pub fn recover(args: RecoverArgs, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
+        let context = &*with_credentials(context);
         let config = load_stopped_server_config(&args.config, context)?;
         let report = from_survivor(&args, &config, context).await;
         give_files_to_service_user(&config, &args.config, context)?;

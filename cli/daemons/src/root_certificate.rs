@@ -17,6 +17,8 @@ use mintmark_identity::validity::{CA_TTL_MAX, DEFAULT_CA_TTL, Validity};
 use mintmark_runtime::config::DurationText;
 use mintmark_signer::authority::upstream::UpstreamError;
 
+use crate::credential_disk::with_credentials;
+
 const FAILED: &str = "MM-3811";
 const MODE_PUBLIC: u32 = 0o644;
 
@@ -43,6 +45,7 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 pub async fn run(args: &RootCertificateArgs, context: &Context) -> Result<(), Failure> {
+    let context = &*with_credentials(context);
     let host = &context.host;
     let invalid = |error: LoadError| {
         Failure::from_daemon_error("MM-1001", &StartError::from(error)).with_exit(Exit::Usage)

@@ -3,9 +3,7 @@
 //! These commands load the key that systemd would normally pass to the server. Ownership of the files they write is
 //! then transferred to the server's user.
 
-use std::io;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use ca_server::StartError;
 use ca_server::app::vault_file;
@@ -17,11 +15,7 @@ use mintmark_identity::secret::SecretBytes;
 use mintmark_signer::kek::{KekError, KekSource, PassphraseSource, check_kek, trim_passphrase};
 
 use crate::checks::kek_services;
-
-/// Directories that systemd searches for a credential when the unit does not specify a path.
-const CREDENTIAL_STORE_DIRS: [&str; 3] = ["/etc/credstore", "/run/credstore", "/usr/lib/credstore"];
-/// Suffix of the corresponding directories for encrypted credentials.
-const ENCRYPTED_SUFFIX: &str = ".encrypted";
+use crate::systemd_unit::{Credential, Unit};
 
 /// Loads a server's configuration, including the key that systemd would supply.
 pub fn load_stopped_server_config(path: &Path, context: &Context) -> Result<Config, Failure> {
@@ -49,8 +43,8 @@ fn add_systemd_credential(mut config: Config, context: &Context) -> Result<Confi
         return Ok(config);
     }
     let name = handed.file_name().unwrap_or_default().to_string_lossy();
-    let credential = Credential::find(&name, context)?;
-    let secret = credential.read(&name, context)?;
+    let credential = find_kek(&name, context)?;
+    let secret = read_kek(&credential, &name, context)?;
     config.kek = match config.kek {
         KekSource::Passphrase { cost, .. } => KekSource::Passphrase {
             source: PassphraseSource::InMemory(Some(trim_passphrase(secret.expose()))),
@@ -61,7 +55,7 @@ fn add_systemd_credential(mut config: Config, context: &Context) -> Result<Confi
             source_path: credential.file.clone(),
         },
     };
-    credential.check(&config, context)?;
+    check_credential(&credential, &config, context)?;
     Ok(config)
 }
 
@@ -96,128 +90,55 @@ pub fn give_files_to_service_user(
     Ok(())
 }
 
-/// A credential file that systemd passes to the server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Credential {
-    file: PathBuf,
-    is_encrypted: bool,
-}
-
-impl Credential {
-    /// Returns the first existing credential file, in systemd's search order.
-    fn find(name: &str, context: &Context) -> Result<Self, Failure> {
-        let unit = Command::new("systemctl")
-            .args(["cat", DaemonRole::Server.systemd_unit()])
-            .output();
-        let unit = unit.map(|output| output.stdout).unwrap_or_default();
-        let places = Self::places(name, &String::from_utf8_lossy(&unit));
-        let is_there = |place: &&Self| context.host.disk.exists(&place.file).unwrap_or(false);
-        if let Some(found) = places.iter().find(is_there) {
-            return Ok(found.clone());
-        }
-        let places: Vec<_> = places.iter().map(|one| one.file.display()).collect();
-        let looked: Vec<String> = places.iter().map(ToString::to_string).collect();
-        let what = format!("the credential {name}, which holds the key-encryption key, is missing");
-        Err(Failure::new("MM-3650", Exit::Failure, what)
+fn find_kek(name: &str, context: &Context) -> Result<Credential, Failure> {
+    let unit = Unit::load(DaemonRole::Server.systemd_unit());
+    if let Some(found) = unit.find_credential(name, &*context.host.disk) {
+        return Ok(found);
+    }
+    let places = unit.credential_places(name);
+    let places: Vec<_> = places.iter().map(|one| one.file.display()).collect();
+    let looked: Vec<String> = places.iter().map(ToString::to_string).collect();
+    let what = format!("the credential {name}, which holds the key-encryption key, is missing");
+    Err(Failure::new("MM-3650", Exit::Failure, what)
             .with_reason(format!("none of these files exists: {}", looked.join(", ")))
             .with_next_step(format!(
                 "restore this server's key. If you are restoring from a backup, you can create a new one: mkdir \
                  -p -m 700 /etc/credstore && (umask 077; head -c 32 /dev/urandom >/etc/credstore/{name})"
             )))
-    }
+}
 
-    /// Lists the candidate locations. As in systemd, the unit's last setting wins.
-    fn places(name: &str, unit: &str) -> Vec<Self> {
-        let mut named = Vec::new();
-        for line in unit.lines() {
-            for (setting, is_encrypted) in [
-                ("LoadCredential=", false),
-                ("LoadCredentialEncrypted=", true),
-            ] {
-                let value = line.trim().strip_prefix(setting);
-                let parts = value.and_then(|value| value.split_once(':'));
-                let file = parts.filter(|(id, file)| *id == name && file.starts_with('/'));
-                named.extend(file.map(|(_, file)| Self {
-                    file: file.into(),
-                    is_encrypted,
-                }));
-            }
-        }
-        named.reverse();
-        let plain = CREDENTIAL_STORE_DIRS.map(|store| Self {
-            file: Path::new(store).join(name),
-            is_encrypted: false,
-        });
-        let encrypted = CREDENTIAL_STORE_DIRS.map(|store| Self {
-            file: Path::new(&format!("{store}{ENCRYPTED_SUFFIX}")).join(name),
-            is_encrypted: true,
-        });
-        named.extend(plain.into_iter().chain(encrypted));
-        named
-    }
+fn read_kek(
+    credential: &Credential,
+    name: &str,
+    context: &Context,
+) -> Result<SecretBytes, Failure> {
+    let read = credential.read(name, &*context.host.disk);
+    read.map(SecretBytes::from).map_err(|error| {
+        let what = format!("cannot read the credential {}", credential.file.display());
+        let failure = Failure::new("MM-3650", Exit::Failure, what).with_cause(&error);
+        failure.with_next_step(
+            "run the command as root, on the machine that the credential was created for",
+        )
+    })
+}
 
-    fn read(&self, name: &str, context: &Context) -> Result<SecretBytes, Failure> {
-        let read = if self.is_encrypted {
-            decrypt(name, &self.file)
-        } else {
-            context.host.disk.read(&self.file)
-        };
-        read.map(SecretBytes::from).map_err(|error| {
-            let what = format!("cannot read the credential {}", self.file.display());
-            let failure = Failure::new("MM-3650", Exit::Failure, what).with_cause(&error);
-            failure.with_next_step(
-                "run the command as root, on the machine that the credential was created for",
-            )
-        })
-    }
-
-    /// Checks that the credential decrypts the server's vault, if it has one.
-    fn check(&self, config: &Config, context: &Context) -> Result<(), Failure> {
-        let (disk, vault) = (&*context.host.disk, vault_file(&config.keys_dir));
-        let Err(error @ KekError::WrongKey { .. }) = check_kek(disk, &vault, &config.kek) else {
-            // Any other problem with the file is reported later, when it is used.
-            return Ok(());
-        };
-        let file = self.file.display();
-        let what = format!("{file} is not this server's key");
-        Err(Failure::new("MM-3651", Exit::Failure, what)
+/// Checks that the credential decrypts the server's vault, if it has one.
+fn check_credential(
+    credential: &Credential,
+    config: &Config,
+    context: &Context,
+) -> Result<(), Failure> {
+    let (disk, vault) = (&*context.host.disk, vault_file(&config.keys_dir));
+    let Err(error @ KekError::WrongKey { .. }) = check_kek(disk, &vault, &config.kek) else {
+        // Any other problem with the file is reported later, when it is used.
+        return Ok(());
+    };
+    let file = credential.file.display();
+    let what = format!("{file} is not this server's key");
+    Err(Failure::new("MM-3651", Exit::Failure, what)
             .with_cause(&error)
             .with_next_step(format!(
                 "restore the server's original key to {file}. If the key is lost, this server's data cannot be \
                  decrypted: restore a backup into empty directories, as described in `mintmark help runbooks/restore`"
             )))
-    }
-}
-
-fn decrypt(name: &str, file: &Path) -> io::Result<Vec<u8>> {
-    let output = Command::new("systemd-creds")
-        .arg("decrypt")
-        .arg(format!("--name={name}"))
-        .arg(file)
-        .arg("-")
-        .output()?;
-    if output.status.success() {
-        return Ok(output.stdout);
-    }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(io::Error::other(said))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_credential_is_looked_for_where_the_unit_says_and_then_where_systemd_does() {
-        let places = |unit: &str| Credential::places("key", unit);
-        let usual = places("[Service]\nLoadCredential=key\n");
-        assert_eq!(usual.len(), 6);
-        assert_eq!(usual[0].file, Path::new("/etc/credstore/key"));
-        assert!(usual[3].is_encrypted && usual[3].file.starts_with("/etc/credstore.encrypted"));
-
-        let unit = "LoadCredential=key\nLoadCredential=other:/a\nLoadCredentialEncrypted=key:/b\n";
-        let named = places(unit);
-        assert_eq!(named.len(), 7);
-        assert!(named[0].is_encrypted && named[0].file == Path::new("/b"));
-    }
 }

@@ -5,8 +5,10 @@ mod audit_archive;
 mod audit_disk;
 mod authorities;
 mod cluster;
+mod credentials;
 pub mod daemon;
 mod entries;
+pub mod entry_names;
 mod federation;
 mod issuance;
 mod issuer;
@@ -16,6 +18,7 @@ pub mod members;
 mod notices;
 mod quorum;
 mod replication;
+mod requests;
 pub mod rotation;
 mod token_issuers;
 
@@ -32,7 +35,7 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use tonic::transport::Channel;
 
 use self::daemon::failed_request_finding;
-use crate::cluster_probe::probing_status_request;
+use crate::cluster_probe::diagnostic_status_request;
 use crate::finding::{CLUSTER_SUBJECT, Finding, KEK_LOCATION_HINT, Severity};
 
 /// Checks the status that a server reports for itself and its cluster. For a local server, `local_config_and_kek_hint`
@@ -57,7 +60,7 @@ pub fn check_cluster<'a>(
             return vec![Finding::new("running", Severity::Critical, what).fix(restart)];
         }
         let mut client = ClusterClient::new(channel.clone());
-        let asked = client.get_status(probing_status_request());
+        let asked = client.get_status(diagnostic_status_request());
         let status = match send_request("get the status", asked).await {
             Ok(status) => status,
             Err(failure) => return vec![failed_request_finding(&failure, &restart)],
@@ -72,6 +75,8 @@ pub fn check_cluster<'a>(
         if let Some(settings) = &status.settings {
             let scanned = entries::scan(channel.clone()).await;
             findings.extend(entries::ttl_finding(&scanned, settings));
+            let rules = entry_names::fetch_name_rules(channel.clone()).await;
+            findings.extend(entry_names::findings(&scanned, &rules));
             let host = &context.host;
             findings.extend(issuer::findings(channel.clone(), settings, &scanned, host).await);
         }
@@ -82,6 +87,9 @@ pub fn check_cluster<'a>(
             Err(failure) => findings.push(failed_request_finding(&failure, &restart)),
         }
         findings.extend(rotation::findings(&channel, &status).await);
+        if has_quorum {
+            findings.extend(requests::findings(channel.clone()).await);
+        }
         findings.extend(token_issuers::findings(channel.clone()).await);
         findings.extend(federation::findings(channel, now).await);
         notices::add_cluster_notices(

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mintmark_proto::header::PROBE_COMMIT_HEADER;
+use mintmark_proto::header::{CHECK_UNSEAL_HEADER, PROBE_COMMIT_HEADER};
 use mintmark_proto::mintmark::cluster::v1::{GetStatusRequest, Member, Status};
 use serde::Serialize;
 use tonic::Request;
@@ -13,6 +13,14 @@ pub fn probing_status_request() -> Request<GetStatusRequest> {
     let mut request = Request::new(GetStatusRequest {});
     let value = MetadataValue::from_static("true");
     request.metadata_mut().insert(PROBE_COMMIT_HEADER, value);
+    request
+}
+
+/// Like [`probing_status_request`], but each server also checks whether it would unseal after a restart.
+pub(crate) fn diagnostic_status_request() -> Request<GetStatusRequest> {
+    let mut request = probing_status_request();
+    let value = MetadataValue::from_static("true");
+    request.metadata_mut().insert(CHECK_UNSEAL_HEADER, value);
     request
 }
 

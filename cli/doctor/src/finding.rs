@@ -12,7 +12,7 @@ use mintmark_client::failure::{Exit, Failure};
 use serde::Serialize;
 
 /// Findings that are the same on every server of a cluster.
-const CLUSTER_FINDING_IDS: [&str; 29] = [
+const CLUSTER_FINDING_IDS: [&str; 31] = [
     "emergency",
     "split",
     "lost-commits",
@@ -41,17 +41,23 @@ const CLUSTER_FINDING_IDS: [&str; 29] = [
     "jwt-svids",
     "federation",
     "entry-ttls",
+    "entry-names",
+    "requests",
     "issuer-keys",
 ];
 
+/// Cluster findings that can occur several times, each about different objects.
+const PER_OBJECT_FINDING_IDS: [&str; 2] = ["entry-names", "requests"];
+
 /// Per-server findings whose text varies slightly between measurements, or depending on which server reports them.
-const MEASURED_FINDING_IDS: [&str; 7] = [
+const MEASURED_FINDING_IDS: [&str; 8] = [
     "audit-log",
     "clock",
     "issuance",
     "latency",
     "replication",
     "sync",
+    "unseal",
     "vault",
 ];
 
@@ -120,6 +126,16 @@ impl Finding {
             why: "",
             fix: String::new(),
         }
+    }
+
+    pub fn would_not_unseal(problem: &str) -> Self {
+        Self::new("unseal", Severity::Critical, format!("would not unseal after a restart: {problem}"))
+            .with_reason("while the server runs, it can still reseal its vault under another key")
+            .fix(
+                "do not restart it. Restore the key and the configuration. If the key is lost, set `kek.file` to a new \
+                 file in its `keys_dir` as the only local key, and run `mintmark cluster migrate-kek --to local`, which \
+                 applies to all servers",
+            )
     }
 
     pub fn classical_backup_key(what: &str) -> Self {
@@ -217,8 +233,9 @@ fn worst_first(findings: Vec<Finding>) -> Vec<Finding> {
     sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let mut unique: Vec<Finding> = Vec::new();
     for finding in sorted {
-        let is_of_one =
-            finding.about == CLUSTER_SUBJECT || MEASURED_FINDING_IDS.contains(&finding.id);
+        let is_of_one = finding.about == CLUSTER_SUBJECT
+            && !PER_OBJECT_FINDING_IDS.contains(&finding.id)
+            || MEASURED_FINDING_IDS.contains(&finding.id);
         let is_same = |known: &Finding| {
             let is_about_it = (known.id, &known.about) == (finding.id, &finding.about);
             is_about_it && (is_of_one || known.what == finding.what)

@@ -13,11 +13,14 @@ use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
 #[cfg(feature = "daemons")]
 use mintmark_daemon_commands::{agent_init, daemon};
+use mintmark_proto::header::BAN_NOTE_HEADER;
 use mintmark_proto::mintmark::node::v1::{ReadmitInstanceRequest, nodes_client::NodesClient};
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
+use tonic::transport::Channel;
 
 use self::attested::{AttestedAgent, with_sights};
 pub use self::lookup::find_agent;
@@ -120,6 +123,24 @@ pub async fn run(command: AgentCommand, context: &Context) -> Result<u8, Failure
     }
 }
 
+async fn ban(channel: Channel, id: &str, context: &Context) -> Result<(), Failure> {
+    let whole = find_agent(&channel, id).await?;
+    let id = spiffe_id_from_wire(&whole);
+    let asked = wire::BanAgentRequest { id: Some(whole) };
+    let mut client = AgentClient::new(channel.clone());
+    // `send_request` unwraps one response, and the notes are in the metadata.
+    let call = async { client.ban_agent(asked).await.map(tonic::Response::new) };
+    let response = send_request("ban the agent", call).await?;
+    context
+        .output
+        .print_record(&record! { "banned": id => label("banned") })?;
+    for note in response.metadata().get_all(BAN_NOTE_HEADER) {
+        print_note(note.to_str().unwrap_or_default());
+    }
+    print_delays(Withdrawn::Agent, channel, context).await;
+    Ok(())
+}
+
 async fn administer(command: AgentCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let mut client =
@@ -142,22 +163,13 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
             };
             context.output.print_record(&agent.describe(context.now()))
         }
-        AgentCommand::Ban { id } => {
-            let whole = find_agent(&channel, &id).await?;
-            let id = spiffe_id_from_wire(&whole);
-            let asked = wire::BanAgentRequest { id: Some(whole) };
-            send_request("ban the agent", client.ban_agent(asked)).await?;
-            context
-                .output
-                .print_record(&record! { "banned": id => label("banned") })?;
-            print_delays(Withdrawn::Agent, channel, context).await;
-            Ok(())
-        }
+        AgentCommand::Ban { id } => ban(channel, &id, context).await,
         AgentCommand::Evict { id } => {
             let whole = find_agent(&channel, &id).await?;
             let id = spiffe_id_from_wire(&whole);
             let asked = wire::DeleteAgentRequest { id: Some(whole) };
-            send_request("evict the agent", client.delete_agent(asked)).await?;
+            let call = async |asked| client.delete_agent(asked).await;
+            send_with_approval(context, "evict the agent", asked, call).await?;
             context
                 .output
                 .print_record(&record! { "evicted": id => label("evicted") })

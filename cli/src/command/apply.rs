@@ -8,18 +8,21 @@ pub mod dump;
 mod entries;
 mod execute;
 mod federations;
-pub mod files;
+mod files;
 mod grants;
 mod issuers;
+mod matching;
+mod notices;
+mod ownership;
 mod pending;
-mod plan;
+pub mod plan;
 mod policy;
 mod rehearse;
-mod report;
+pub mod report;
 mod secrets;
 mod settings;
+mod triage;
 
-use std::cmp::Reverse;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -27,11 +30,15 @@ use mintmark_cli_common::bundle::fetch_bundle;
 use mintmark_cli_common::context::Context;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
-use mintmark_client::notice::print_note;
+use mintmark_identity::scope::Scope;
 use mintmark_proto::mintmark::signin::v1::WhoAmIRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 
-use self::plan::{Change, Kind, Plan, Status, Target};
+use self::files::Files;
+use self::plan::{Change, Kind, Plan, Status, Target, Verb};
+use self::secrets::Readers;
+use super::entry::document::EntryDocument;
+use super::entry::warnings::print_warnings;
 use super::withdrawal::{Withdrawn, print_delays};
 
 /// Flags that select the desired configuration.
@@ -90,86 +97,178 @@ pub struct DiffArgs {
     files: FilesArgs,
 }
 
+/// The parameters of a run.
+pub struct Options {
+    pub paths: Vec<PathBuf>,
+    pub prune: bool,
+    pub prune_max: Option<usize>,
+    pub prune_scope: Option<Scope>,
+    pub dry_run: bool,
+    /// Whether the command is `entry apply` or `entry diff`.
+    pub is_entries_only: bool,
+}
+
 pub async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Failure> {
-    if args.dry_run {
-        return diff(DiffArgs { files: args.files }, context).await;
-    }
-    // A change that is pending approval must not block the other changes or stall a CI job.
+    let ApplyArgs { files, dry_run } = args;
+    let options = Options {
+        paths: [files.files, files.unflagged_files].concat(),
+        prune: files.prune,
+        prune_max: files.prune_max,
+        prune_scope: None,
+        dry_run,
+        is_entries_only: false,
+    };
+    // A change that is pending approval must not stall a CI job.
     let mut context = context.clone();
     context.client.args.approval.no_wait = true;
-    let (mut plan, target) = Box::pin(make_plan(&args.files, &context)).await?;
-    if let Some(refusal) = plan.refusal.take() {
+    let mut plan = Box::pin(reconcile(&options, &context)).await?;
+    report::print(&plan, dry_run, &context)?;
+    let refusal = plan.refusal.take();
+    refusal.map_or_else(|| report::outcome(&plan), Err)
+}
+
+pub async fn diff(DiffArgs { files }: DiffArgs, context: &Context) -> Result<(), Failure> {
+    apply(
+        ApplyArgs {
+            files,
+            dry_run: true,
+        },
+        context,
+    )
+    .await
+}
+
+/// Plans the changes, applies or rehearses them, and prints warnings. A dry run returns even a refused plan, because the
+/// user needs to review it.
+pub async fn reconcile(options: &Options, context: &Context) -> Result<Plan, Failure> {
+    let mut files = files::read(options, context)?;
+    let channel = context.args.connect_server(&context.host).await?;
+    let mut sign_in = SignInClient::new(channel.clone());
+    let target = Target {
+        caller: send_request("identify the caller", sign_in.who_am_i(WhoAmIRequest {})).await?,
+        trust_domain: fetch_bundle(channel.clone()).await?.trust_domain,
+        ownership: std::mem::take(&mut files.ownership),
+        is_entries_only: options.is_entries_only,
+        channel,
+        context,
+    };
+    let mut plan = Plan::new(options.prune, options.prune_max);
+    Box::pin(make_plan(files, &target, &mut plan)).await?;
+    if let Some(refusal) = plan.refusal.take_if(|_| !options.dry_run) {
         return Err(refusal);
     }
-    Box::pin(execute::execute(&mut plan.changes, &target)).await;
-    report::print(&plan, false, &context)?;
+    notices::print(&plan);
+    if options.dry_run {
+        if plan.refusal.is_none() {
+            Box::pin(rehearse::rehearse(&mut plan.changes, &target)).await?;
+        }
+    } else if Box::pin(execute::execute(&mut plan.changes, &target)).await {
+        Box::pin(warn_about_effects(&plan.changes, &target)).await;
+    }
+    Ok(plan)
+}
+
+async fn make_plan(mut files: Files, target: &Target<'_>, plan: &mut Plan) -> Result<(), Failure> {
+    // Read the requests before the objects, so that a request approved between the two reads is visible in at least one
+    // of them.
+    let requests = pending::open_requests(target).await?;
+    plan_entries_and_secrets(&mut files, target, plan).await?;
+    if !target.is_entries_only {
+        let sections = [
+            (
+                Kind::Settings,
+                settings::plan(files.settings, target, plan).await,
+            ),
+            (
+                Kind::Issuers,
+                issuers::plan(files.issuers, target, plan).await,
+            ),
+            (
+                Kind::Federations,
+                federations::plan(files.federations, target, plan).await,
+            ),
+            (Kind::Grants, grants::plan(files.grants, target, plan).await),
+            (
+                Kind::Policy,
+                policy::plan(files.policies, target, plan).await,
+            ),
+        ];
+        for (kind, planned) in sections {
+            match planned {
+                // A section that the caller or the cluster cannot use does not hold back the others.
+                Err(failure) if failure.exit() == Exit::Denied || failure.code() == "MM-3832" => {
+                    plan.reject(kind, Verb::Update, "", failure)
+                }
+                other => other?,
+            }
+        }
+    }
+    plan.changes.sort_by_key(Change::rank);
+    pending::mark(&mut plan.changes, &requests);
+    pending::warn_about_obstacles(&plan.changes, target.context).await;
+    Ok(())
+}
+
+async fn plan_entries_and_secrets(
+    files: &mut Files,
+    target: &Target<'_>,
+    plan: &mut Plan,
+) -> Result<(), Failure> {
+    let ownership = &target.ownership;
+    let existing = entries::fetch(target.channel.clone()).await?;
+    let secrets = secrets::fetch(target.channel.clone()).await?;
+    let mut declared = entries::parse(std::mem::take(&mut files.entries), target)?;
+    let pinned = secrets::pinned_ids(
+        &files.secrets,
+        &secrets,
+        &Readers::new(&declared, &existing, ownership),
+        plan.prunes,
+    );
+    let is_own = |entry: &EntryDocument| ownership.is_source_of(entries::owner(entry));
+    matching::match_entries(
+        &mut declared,
+        &existing,
+        &is_own,
+        &pinned,
+        !target.is_scoped(),
+    );
+    entries::plan(&declared, &existing, target, plan)?;
+    if target.is_entries_only {
+        return Ok(());
+    }
+    secrets::plan(
+        &files.secrets,
+        &secrets,
+        &Readers::new(&declared, &existing, ownership),
+        plan,
+    )
+}
+
+/// Returns the entries that were created or updated, or would be in a dry run.
+fn stored_entries(changes: &[Change]) -> Vec<EntryDocument> {
+    let stored = changes.iter().filter(|one| {
+        !one.is_deletion() && matches!(one.status, Status::Planned | Status::Applied)
+    });
+    stored.filter_map(Change::entry).cloned().collect()
+}
+
+async fn warn_about_effects(changes: &[Change], target: &Target<'_>) {
+    Box::pin(print_warnings(&stored_entries(changes), target.context)).await;
     for (kind, withdrawn) in [
         (Kind::Entries, Withdrawn::Entry),
         (Kind::Federations, Withdrawn::Federation),
     ] {
         let is_deleted =
             |one: &Change| one.kind == kind && one.is_deletion() && one.status == Status::Applied;
-        if plan.changes.iter().any(is_deleted) {
-            Box::pin(print_delays(withdrawn, target.channel.clone(), &context)).await;
+        if changes.iter().any(is_deleted) {
+            Box::pin(print_delays(
+                withdrawn,
+                target.channel.clone(),
+                target.context,
+            ))
+            .await;
         }
     }
-    report::outcome(&plan)
-}
-
-pub async fn diff(args: DiffArgs, context: &Context) -> Result<(), Failure> {
-    let (mut plan, target) = Box::pin(make_plan(&args.files, context)).await?;
-    if plan.refusal.is_none() {
-        Box::pin(rehearse::rehearse(&mut plan.changes, &target)).await?;
-    }
-    report::print(&plan, true, context)?;
-    let refusal = plan.refusal.take();
-    refusal.map_or_else(|| report::outcome(&plan), Err)
-}
-
-async fn make_plan<'a>(
-    args: &FilesArgs,
-    context: &'a Context,
-) -> Result<(Plan, Target<'a>), Failure> {
-    let paths = [&*args.files, &*args.unflagged_files].concat();
-    let files = files::read(&paths, context)?;
-    if args.prune {
-        files.check_prunable()?;
-    }
-    let channel = context.args.connect_server(&context.host).await?;
-    let mut sign_in = SignInClient::new(channel.clone());
-    let caller = send_request("identify the caller", sign_in.who_am_i(WhoAmIRequest {})).await?;
-    let target = Target {
-        trust_domain: fetch_bundle(channel.clone()).await?.trust_domain,
-        ownership: files.ownership(&paths),
-        caller,
-        channel,
-        context,
-    };
-    // Read the requests before the objects, so that a request approved between the two reads is visible in at least one
-    // of them.
-    let requests = pending::open_requests(&target).await?;
-    let mut plan = Plan::new(args.prune, args.prune_max);
-    settings::plan(files.settings, &target, &mut plan).await?;
-    issuers::plan(files.issuers, &target, &mut plan).await?;
-    federations::plan(files.federations, &target, &mut plan).await?;
-    let entries =
-        entries::plan(files.entries, !files.secrets.is_empty(), &target, &mut plan).await?;
-    grants::plan(files.grants, &target, &mut plan).await?;
-    secrets::plan(files.secrets, &entries, &target, &mut plan).await?;
-    // Plan the policy last, so that a new policy cannot deny other changes in the same run.
-    policy::plan(files.policies, &target, &mut plan).await?;
-    // Deletions come last and in reverse order, so that nothing is deleted before the objects that refer to it.
-    plan.changes
-        .sort_by_key(|one| one.is_deletion().then_some(Reverse(one.kind)));
-    pending::mark(&mut plan.changes, &requests);
-    pending::warn_about_obstacles(&plan.changes, context).await;
-    if plan.unpruned > 0 {
-        print_note(&format!(
-            "warning: objects that are no longer in the files remain in the cluster ({}). Add --prune to delete them",
-            plan.unpruned
-        ));
-    }
-    Ok((plan, target))
 }
 
 /// Builds the error for a file that cannot be applied.

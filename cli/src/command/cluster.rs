@@ -62,15 +62,18 @@ start nor join.
 Example:
   mintmark cluster finish-upgrade")]
     FinishUpgrade,
-    /// Move every server's key-encryption key into key services, or back to a local key, without a restart.
+    /// Move every server's key-encryption key into key services, or back to a local key.
     #[command(after_help = "\
 First edit `kek` in each server's configuration file. Each server reads that section again, and reseals its vault. A
 server switches to key services only after each of them has wrapped and unwrapped the new key. Run the command again
-after you add or remove a key service. See `mintmark help guides/auto-unseal`.
+after you add or remove a key service. A credential, Secret or environment variable replaces the previous key only after
+a restart has proved it. An incomplete migration stays pending until it succeeds or you cancel it. See
+`mintmark help guides/auto-unseal`.
 
 Examples:
   mintmark cluster migrate-kek --to key-services
-  mintmark cluster migrate-kek --to local")]
+  mintmark cluster migrate-kek --to local
+  mintmark cluster migrate-kek --cancel")]
     MigrateKek(MigrateKekArgs),
     /// Resume issuing after the servers' data was restored from an older copy.
     #[command(after_help = "\
@@ -109,7 +112,7 @@ Examples:
   mintmark cluster settings
   mintmark cluster settings --x509-svid-ttl 30m --agent-svid-ttl 30m
   mintmark cluster settings --pq hybrid")]
-    Settings(SettingsArgs),
+    Settings(Box<SettingsArgs>),
     /// Show or change the witnesses that cosign the audit log.
     #[command(after_help = "\
 A witness is a third party that confirms that the audit log is append-only, and that all readers see the same log. A
@@ -169,7 +172,7 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
         ClusterCommand::ConfirmRestore(args) => Err(args.refuse("cluster confirm-restore")),
         #[cfg(not(feature = "daemons"))]
         ClusterCommand::Recover(args) => Err(args.refuse("cluster recover")),
-        ClusterCommand::Settings(args) => settings::run(args, context).await,
+        ClusterCommand::Settings(args) => settings::run(*args, context).await,
         ClusterCommand::Witnesses(args) => {
             witnesses::run(&mut connect().await?, args, context).await
         }

@@ -87,13 +87,15 @@ Examples:
     List(FilterArgs),
     /// Update an entry. Unspecified fields are left unchanged.
     #[command(after_help = "\
---selector replaces all of the entry's selectors, so repeat it for each selector to keep.
+--selector replaces all of the entry's selectors, so repeat it for each selector to keep. --dns-name and
+--federates-with replace their lists too, and an empty value clears them.
 
 If a file specifies a `revision` and the entry has changed since, the update fails (exit code 6).
 
 Examples:
   mintmark entry update 6f1c… --x509-svid-ttl 5m
   mintmark entry update 6f1c… --admin=false
+  mintmark entry update 6f1c… --dns-name= --federates-with=
   mintmark entry update 6f1c… --key-type ml-dsa-65 --require-post-quantum
   mintmark entry update --file entries.yaml")]
     Update(UpdateArgs),
@@ -107,7 +109,7 @@ Examples:
 Entries are matched by `id`, or otherwise by SPIFFE ID, parent and selectors. Changing the selectors in a file updates the
 entry created from it, and processes that no longer match lose the identity. Changing the parent creates a new entry. The
 old entry is kept and reported, as are entries that another user created with the same SPIFFE ID and the same parent or
-selectors.
+selectors. If access to a secret depends on which entry you edited, the entry needs its `id`.
 
 If a file specifies a `revision` and the entry has changed since, nothing is applied (exit code 6).")]
     Apply(apply::ApplyArgs),
@@ -259,8 +261,8 @@ pub async fn run(mut command: EntryCommand, context: &Context) -> Result<(), Fai
             context.output.print_records(records, "entries")
         }
         EntryCommand::Update(args) => update(&mut client, args, context).await,
-        EntryCommand::Apply(args) => apply::run(&mut client, channel, &args, context).await,
-        EntryCommand::Diff(wanted) => apply::diff(&mut client, &wanted, context).await,
+        EntryCommand::Apply(args) => apply::run(&args, context).await,
+        EntryCommand::Diff(wanted) => apply::diff(&wanted, context).await,
         EntryCommand::Export(filter) => {
             let entries = filter.list(&channel).await?;
             export::print_entries(entries, context.output)
@@ -542,10 +544,10 @@ impl FieldArgs {
             entry.jwt_svid_ttl = ttl.0;
         }
         if !self.federates_with.is_empty() {
-            entry.federates_with = self.federates_with;
+            entry.federates_with = list_or_none(self.federates_with);
         }
         if !self.dns_names.is_empty() {
-            entry.dns_names = self.dns_names;
+            entry.dns_names = list_or_none(self.dns_names);
         }
         if let Some(hint) = self.hint {
             entry.hint = hint;
@@ -563,6 +565,11 @@ impl FieldArgs {
         entry.downstream = self.downstream.unwrap_or(entry.downstream);
         entry.store_svid = self.store_svid.unwrap_or(entry.store_svid);
     }
+}
+
+/// A lone empty value clears a list. Among other values it is probably an unset variable, so validation rejects it.
+fn list_or_none(values: Vec<String>) -> Vec<String> {
+    if values == [""] { Vec::new() } else { values }
 }
 
 #[cfg(test)]

@@ -351,16 +351,27 @@ async fn send_approval(
 
 async fn elevate(args: ElevateArgs, context: &Context) -> Result<(), Failure> {
     let approval = &context.args.approval;
+    let until = args.until.resolve(context.now());
     let asked = wire::ElevateRequest {
         role: Role::from(args.role).into(),
         scope: args.scope.to_string(),
-        until_ms: args.until.resolve(context.now()).unix_millis(),
+        until_ms: until.unix_millis(),
         reason: approval.reason.clone().unwrap_or_default(),
     };
     let mut client = connect_approvals(context).await?;
     let opened = send_request("request the role", client.elevate(asked)).await?;
     let request = opened.request.unwrap_or_default();
-    let ended = wait_for_approval(&request.id, context).await?;
+    let id = request.id;
+    let waited = tokio::time::timeout(until.since(context.now()), wait_for_approval(&id, context));
+    let Ok(ended) = waited.await else {
+        // Spare the approvers a request that can no longer succeed. If this fails, `request list` flags it.
+        let withdrawal = client.deny(wire::DenyRequest { id });
+        let _ = send_request("withdraw the request", withdrawal).await;
+        return Err(Failure::new("MM-3703", Exit::Denied, "the role was not granted in time")
+            .with_reason(format!("the requested period expired at {until}"))
+            .with_next_step("request the role again with a later --until, which includes the wait for approval"));
+    };
+    let ended = ended?;
     if ended.state() == RequestState::Done {
         return show(&ended, context).await;
     }
@@ -368,5 +379,6 @@ async fn elevate(args: ElevateArgs, context: &Context) -> Result<(), Failure> {
         "the role was not granted: the request is {}",
         state_name(&ended)
     );
-    Err(Failure::new("MM-3703", Exit::Denied, what))
+    let why = description::failure_reason(&ended).unwrap_or_default();
+    Err(Failure::new("MM-3703", Exit::Denied, what).with_reason(why))
 }

@@ -89,6 +89,9 @@ pub struct SvidFileExportSpec {
     /// File containing the password for the PKCS#12 stores (default password: changeit).
     #[arg(long, value_name = "FILE", requires = "pkcs12")]
     pkcs12_password_file: Option<PathBuf>,
+    /// Alias of the key in keystore.p12 (default: svid). PostgreSQL's JDBC driver requires `user`.
+    #[arg(long, value_name = "NAME", requires = "pkcs12")]
+    pkcs12_alias: Option<String>,
     /// Owner of the files. The group defaults to the user's primary group.
     #[arg(long, value_name = "USER[:GROUP]")]
     owner: Option<String>,
@@ -290,6 +293,7 @@ impl SvidFileExportSpec {
             owner: self.owner.as_deref().map(owner).transpose()?,
             write_combined_pem: self.combined,
             pkcs12_password: self.password(context)?,
+            pkcs12_alias: self.alias()?,
         };
         Ok(ExportTarget {
             directory,
@@ -299,6 +303,21 @@ impl SvidFileExportSpec {
             },
             reload_action: self.reload_action()?,
         })
+    }
+
+    fn alias(&self) -> Result<Option<String>, Failure> {
+        // Java lists aliases in lower case, so an application that compares them would not find another spelling.
+        let is_kept = |c: char| (' '..='~').contains(&c) && !c.is_ascii_uppercase();
+        let why = match &self.pkcs12_alias {
+            Some(_) if !self.pkcs12 && self.pkcs12_password_file.is_none() => {
+                "it requires `pkcs12 = true`"
+            }
+            Some(alias) if alias.trim().is_empty() || !alias.chars().all(is_kept) => {
+                "the alias must be lower-case ASCII and not empty"
+            }
+            alias => return Ok(alias.clone()),
+        };
+        Err(wrong("`pkcs12_alias`").with_reason(why))
     }
 
     /// Returns the password for the PKCS#12 stores, if they are enabled.
@@ -492,6 +511,9 @@ mod tests {
             (export("mode = '0644'"), "0640"),
             (export("mode = '640x'"), "0640"),
             (export("mode = 640"), "mode"),
+            (export("pkcs12_alias = 'user'"), "pkcs12 = true"),
+            (export("pkcs12 = true\npkcs12_alias = ''"), "not empty"),
+            (export("pkcs12 = true\npkcs12_alias = 'User'"), "lower-case"),
             (export("owner = 'nobody-has-this-name'"), "no user"),
             (export("owner = '0:nobody-has-this-name'"), "no group"),
             (export("signal = 'HUP'"), "pid_file"),

@@ -41,6 +41,8 @@ pub struct FileOptions {
     pub write_combined_pem: bool,
     /// The password of the PKCS#12 stores, if they are enabled.
     pub pkcs12_password: Option<String>,
+    /// The name of the key in the key store, if not the default.
+    pub pkcs12_alias: Option<String>,
 }
 
 impl FileLayout {
@@ -155,7 +157,11 @@ impl FileOptions {
         if let Some(password) = &self.pkcs12_password {
             let entropy = &*context.host.entropy;
             let key = identity.private_key.expose();
-            let key = pkcs12::encode_key_store(key, &identity.chain, password, entropy);
+            let alias = self
+                .pkcs12_alias
+                .as_deref()
+                .unwrap_or(pkcs12::DEFAULT_ALIAS);
+            let key = pkcs12::encode_key_store(key, &identity.chain, alias, password, entropy);
             let trust = pkcs12::encode_trust_store(&identity.bundle, password, entropy);
             for (name, store, mode) in [
                 ("keystore.p12", key, key_mode),

@@ -16,6 +16,9 @@ use yasna::{DERWriter, Tag, construct_der};
 /// this password.
 pub const JAVA_DEFAULT_PASSWORD: &str = "changeit";
 
+/// The default name of the key's entry in a key store.
+pub const DEFAULT_ALIAS: &str = "svid";
+
 /// The iteration count that Java uses.
 const ITERATIONS: u32 = 10_000;
 /// SHA-256 block size in bytes, which the MAC key derivation depends on.
@@ -51,6 +54,7 @@ pub enum Pkcs12Error {
 pub fn encode_key_store(
     pkcs8: &[u8],
     chain: &[Vec<u8>],
+    alias: &str,
     password: &str,
     entropy: &dyn Entropy,
 ) -> Result<Vec<u8>, Pkcs12Error> {
@@ -59,7 +63,7 @@ pub fn encode_key_store(
     let contents = construct_der(|writer| {
         writer.write_sequence_of(|bags| {
             let name = |attributes: &mut yasna::DERWriterSet<'_>| {
-                attribute(attributes, &FRIENDLY_NAME, |it| it.write_bmp_string("svid"));
+                attribute(attributes, &FRIENDLY_NAME, |it| it.write_bmp_string(alias));
                 let id = id.as_ref();
                 attribute(attributes, &LOCAL_KEY_ID, |it| it.write_bytes(id));
             };

@@ -6,7 +6,10 @@
     reason = "tests of a process, from outside"
 )]
 
-use std::process::Command;
+mod access;
+mod random_edits;
+
+use std::process::{Command, Output};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -48,7 +51,7 @@ policy: |
 
 pub struct Cluster {
     _server: Running,
-    directory: TempDir,
+    pub directory: TempDir,
 }
 
 impl Cluster {
@@ -79,8 +82,8 @@ impl Cluster {
         std::fs::write(path, content).unwrap();
     }
 
-    /// Checks the exit code, and returns stdout and stderr. Without `--context`, the command uses the admin socket.
-    pub fn run(&self, code: i32, line: &str) -> (String, String) {
+    /// Without `--context`, the command uses the admin socket.
+    fn output(&self, line: &str) -> Output {
         let directory = self.directory.path();
         let mut command = Command::new(env!("CARGO_BIN_EXE_mintmark"));
         command
@@ -90,7 +93,12 @@ impl Cluster {
         if !line.contains("--context") && !line.starts_with("context add") {
             command.env("MINTMARK_SERVER_SOCKET", directory.join("admin.sock"));
         }
-        let output = command.args(line.split(' ')).output().unwrap();
+        command.args(line.split(' ')).output().unwrap()
+    }
+
+    /// Checks the exit code, and returns stdout and stderr.
+    pub fn run(&self, code: i32, line: &str) -> (String, String) {
+        let output = self.output(line);
         let [out, err] = [output.stdout, output.stderr].map(|one| String::from_utf8(one).unwrap());
         assert_eq!(output.status.code(), Some(code), "{line}\n{out}{err}");
         (out, err)
@@ -120,7 +128,7 @@ impl Cluster {
         self.json(0, line).as_array().unwrap().len()
     }
 
-    fn refuses(&self, code: i32, line: &str, expected: &str) {
+    pub fn refuses(&self, code: i32, line: &str, expected: &str) {
         let (_, err) = self.run(code, line);
         assert!(err.contains(expected), "{line}: no {expected} in {err}");
     }
@@ -141,7 +149,7 @@ impl Cluster {
     }
 
     /// Signs in with an API key as the context `ci`, and returns the key's selector.
-    fn sign_in(&self, role: &str) -> String {
+    pub fn sign_in(&self, role: &str) -> String {
         let key = self.json(0, "key create ci --ttl 1d --write ci.key");
         let selector = key["selector"].as_str().unwrap().to_owned();
         self.write(
@@ -338,9 +346,19 @@ fn one_invalid_file_stops_everything() {
             "need a date",
         ),
         (
-            "secrets: [{name: db, allow: []}]",
-            "secret db does not exist",
+            "grants:\n- who: ['a:b']\n  role: admin\n  until:\n",
+            "line 4: `until` has no value",
         ),
+        (
+            &entry("db", ", expires_at: null"),
+            "`expires_at` has no value",
+        ),
+        ("issuers:\n- name: gitlab\n  url:\n", "`url` has no value"),
+        (
+            "entries: []\nentries: []",
+            "line 2: duplicate key `entries`: merge",
+        ),
+        ("adopt: true", "require an `owner`"),
         (
             "secrets: [{name: db, value: hunter2}]",
             "unknown field `value`",
@@ -398,7 +416,7 @@ fn files_are_read_as_people_save_them() {
 }
 
 #[test]
-fn a_rejected_change_is_reported_and_postpones_deletions() {
+fn a_rejected_change_is_reported_and_does_not_postpone_deletions() {
     let cluster = Cluster::start();
     let file = |entries: String| cluster.write("a.yaml", format!("owner: a\nentries:\n{entries}"));
     file(entry("old", ""));
@@ -409,16 +427,12 @@ fn a_rejected_change_is_reported_and_postpones_deletions() {
     let outcome = [
         "applied create entry",
         "failed create entry",
-        "skipped delete entry",
+        "applied delete entry",
     ];
     assert_eq!(cluster.changes(1, "apply -f a.yaml --prune"), outcome);
     cluster.refuses(1, "apply -f a.yaml --prune", "MM-3832");
-    cluster.refuses(
-        1,
-        "apply -f a.yaml --prune",
-        "1 failed, 1 skipped, 1 unchanged",
-    );
-    assert_eq!(cluster.count("entry list"), 2);
+    cluster.refuses(1, "apply -f a.yaml --prune", "1 failed, 1 unchanged");
+    assert_eq!(cluster.count("entry list"), 1);
 }
 
 #[test]
@@ -438,7 +452,7 @@ fn pruning_warns_that_pods_keep_their_certificates() {
     let owned = |names: &[&str]| format!("owner: acme\nentries:\n{}", entries(names));
     assert!(!warns("apply", owned(&["a", "b", "c"])));
     assert!(warns("apply", owned(&["a", "b"])));
-    assert!(warns("entry apply", entries(&["a"])));
+    assert!(warns("entry apply", owned(&["a"])));
 }
 
 #[test]

@@ -8,4 +8,5 @@ mod links;
 mod mint;
 mod offline;
 mod server_process;
+mod unusable_input;
 mod witness;

@@ -19,6 +19,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ index . 1 }}Binding
 metadata:
   name: {{ index . 2 }}
+  {{- if eq (index . 1) "Role" }}
+  namespace: {{ quote $release.Release.Namespace }}
+  {{- end }}
   labels: {{- include "mintmark.labels" $release | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ index . 1 }}, name: {{ index . 2 }}}
 {{- if and $release.Values.externalServersUser (eq (index . 3) (include "mintmark.server" $release)) }}
@@ -54,15 +57,12 @@ Kubelets may be older than the API server. Helm can look up the nodes unless it 
 {{- end }}
 
 {{- /*
-Whether pods get a default identity without a dedicated entry. An upgrade never enables this, because workloads that already have
-an identity would get a second one.
+Whether pods get a default identity without a dedicated entry. This must not depend on whether the CRD exists: `helm template`
+cannot know, and Helm 4.1 and 4.2 omit the CRDs that they have just installed from `.Capabilities`.
 */ -}}
 {{- define "mintmark.podIdentities" -}}
-{{- $api := "spire.spiffe.io/v1alpha1" }}
 {{- $served := or .Values.agents (include "mintmark.signerName" .) }}
-{{- if and $served .Values.podIdentities (.Values.customResources).enabled (.Capabilities.APIVersions.Has (printf "%s/ClusterSPIFFEID" $api)) }}
-{{- if or .Release.IsInstall (lookup $api "ClusterSPIFFEID" "" (include "mintmark.clusterName" .)) }}true{{ end }}
-{{- end }}
+{{- if and $served .Values.podIdentities (.Values.customResources).enabled }}true{{ end }}
 {{- end }}
 
 {{- /* A server's configuration file. Arguments: the release and the server's ordinal. */ -}}

@@ -57,6 +57,9 @@ audit.archive.endpoint = {{ toJson . }}
 {{- end }}
 
 {{- define "mintmark.serverVolumeMounts" -}}
+{{- with .Values.serverVolumeMounts }}
+{{ toYaml . }}
+{{- end }}
 {{- if .Values.servers.maintenanceImage }}
 - {name: tools, mountPath: /tools, readOnly: true}
 - {name: tmp, mountPath: /tmp}
@@ -79,6 +82,9 @@ audit.archive.endpoint = {{ toJson . }}
 {{- end }}
 
 {{- define "mintmark.serverVolumes" -}}
+{{- with .Values.serverVolumes }}
+{{ toYaml . }}
+{{- end }}
 {{- if .Values.servers.maintenanceImage }}
 - {name: tools, emptyDir: {}}
 - {name: tmp, emptyDir: {}}

@@ -5,6 +5,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "mintmark.bundle" . }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 {{- if not .Values.externalServersUser }}
 ---
@@ -12,6 +13,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $server }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
   {{- with .Values.servers.serviceAccountAnnotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -22,6 +24,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $server }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 rules:
   - apiGroups: [""]
@@ -57,6 +60,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $agent }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

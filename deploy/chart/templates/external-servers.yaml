@@ -10,6 +10,7 @@ kind: Secret
 type: kubernetes.io/service-account-token
 metadata:
   name: {{ include "mintmark.server" . }}-token
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
   annotations:
     kubernetes.io/service-account.name: {{ include "mintmark.server" . }}

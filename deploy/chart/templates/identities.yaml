@@ -2,6 +2,15 @@
 {{- fail "podIdentityPrefix: Istio accepts only IDs of the form spiffe://DOMAIN/ns/NAMESPACE/sa/ACCOUNT. Connect the cluster with `--scope /ns`" }}
 {{- end }}
 {{- if include "mintmark.podIdentities" . }}
+{{- if and .Release.IsUpgrade (not (.Capabilities.APIVersions.Has "spire.spiffe.io/v1alpha1/ClusterSPIFFEID")) }}
+{{- fail "podIdentities: the cluster has no ClusterSPIFFEID CRD, and upgrades do not install CRDs. Run `helm show crds CHART | kubectl apply -f -`, or set podIdentities=false" }}
+{{- end }}
+{{- /* The ConfigMap shows that `lookup` works: it finds nothing if Helm only renders the chart. */}}
+{{- if and .Release.IsUpgrade (not .Values.confirmPodIdentities) (lookup "v1" "ConfigMap" .Release.Namespace (include "mintmark.bundle" .)) }}
+{{- if not (lookup "spire.spiffe.io/v1alpha1" "ClusterSPIFFEID" "" (include "mintmark.clusterName" .)) }}
+{{- fail "podIdentities: this release has no default pod identity, and the upgrade would give one to every pod that no ClusterSPIFFEID selects. Set confirmPodIdentities=true to allow that, or podIdentities=false to keep the current identities" }}
+{{- end }}
+{{- end }}
 # Pods that no other ClusterSPIFFEID selects get the identity of their service account.
 apiVersion: spire.spiffe.io/v1alpha1
 kind: ClusterSPIFFEID
@@ -24,6 +33,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ .Release.Name }}-check
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: {{ if not .Values.externalServers }}post-install,{{ end }}test

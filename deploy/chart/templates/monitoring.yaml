@@ -4,6 +4,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ $.Release.Name }}-{{ $component }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.monitoringLabels" $ | nindent 4 }}
 spec:
   selector:
@@ -20,6 +21,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.monitoringLabels" . | nindent 4 }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
@@ -29,6 +31,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}-dashboard
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
     grafana_dashboard: "1"
 data:

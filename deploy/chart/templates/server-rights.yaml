@@ -6,6 +6,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "mintmark.cluster" . }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
   # Like the volumes, it outlives the release. Otherwise, a reinstalled first server without its volume would create a second CA.
   annotations: {helm.sh/resource-policy: keep}
@@ -14,6 +15,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $server }}-pods
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 rules:
   - apiGroups: [""]

@@ -4,6 +4,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   selector: {{- include "mintmark.labels" . | nindent 4 }}
@@ -17,6 +18,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $.Release.Name }}-external
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" $ | nindent 4 }}
   {{- with .annotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -39,6 +41,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "mintmark.server" . }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   clusterIP: None
@@ -53,6 +56,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "mintmark.server" . }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
@@ -64,6 +68,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "mintmark.server" . }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   serviceName: {{ include "mintmark.server" . }}

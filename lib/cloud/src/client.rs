@@ -30,6 +30,8 @@ const CREDENTIAL_FILE_MAX: u64 = 1024 * 1024;
 enum Service {
     Api,
     Metadata,
+    /// A public website with CA certificates.
+    Certificates,
 }
 
 /// The base URL of a service.
@@ -157,6 +159,18 @@ impl CloudClient {
         self.exchange(endpoint, request, Service::Metadata).await
     }
 
+    /// Downloads a certificate. Unauthenticated callers can trigger this, so it has the tight limits of
+    /// [`Self::send_to_metadata`], but it uses the proxy.
+    pub(crate) async fn download_certificate(
+        &self,
+        endpoint: &Endpoint,
+        path: &str,
+    ) -> Result<Response<Bytes>, CloudError> {
+        let request = Request::get(path).body(Bytes::new());
+        self.exchange(endpoint, request, Service::Certificates)
+            .await
+    }
+
     /// Reads a token or credentials file as text, without a byte order mark or surrounding white space.
     ///
     /// # Errors
@@ -189,7 +203,7 @@ impl CloudClient {
         let request = endpoint.resolve(request)?;
         let (timeout, response_bytes_max) = match service {
             Service::Api => (API_TIMEOUT, API_RESPONSE_MAX),
-            Service::Metadata => (METADATA_TIMEOUT, METADATA_RESPONSE_MAX),
+            Service::Metadata | Service::Certificates => (METADATA_TIMEOUT, METADATA_RESPONSE_MAX),
         };
         let web = WebClient {
             host: self.host.clone(),

@@ -77,11 +77,7 @@ impl<'a> SignedData<'a> {
         if ber.len() > MAX_SIZE {
             return Err(Pkcs7Error::Malformed("the signature is larger than 32 KiB"));
         }
-        let mut info = Elements(ber).only(SEQUENCE)?;
-        info.expect_oid(SIGNED_DATA)?;
-        let mut fields = info.only(CONTEXT_0)?.only(SEQUENCE)?;
-        let _version = fields.take(INTEGER)?;
-        let _digest_algorithms = fields.take(SET)?;
+        let mut fields = signed_data_fields(ber)?;
         let content = read_content(fields.take(SEQUENCE)?)?;
         let mut certificates = Vec::new();
         let mut embedded = fields.optional(CONTEXT_0)?.unwrap_or_default();
@@ -137,6 +133,42 @@ impl<'a> SignedData<'a> {
             .map_err(|_| Pkcs7Error::BadSignature)?;
         Ok(&self.content)
     }
+}
+
+/// Returns true if `ber` starts like a `SignedData` message, even if the rest is damaged.
+#[must_use]
+pub fn is_signed_data(ber: &[u8]) -> bool {
+    // The content type follows two headers, which take at most eight bytes.
+    let oid = SIGNED_DATA;
+    ber.windows(oid.as_bytes().len())
+        .take(9)
+        .any(|bytes| bytes == oid.as_bytes())
+}
+
+/// Returns the certificates in a message that transports a chain, such as a `.p7b` file. Any content, CRLs and
+/// signatures are ignored.
+///
+/// # Errors
+/// [`Pkcs7Error::Malformed`].
+pub fn read_certificates(ber: &[u8]) -> Result<Vec<&[u8]>, Pkcs7Error> {
+    let mut fields = signed_data_fields(ber)?;
+    let _content = fields.take(SEQUENCE)?;
+    let mut embedded = fields.optional(CONTEXT_0)?.unwrap_or_default();
+    let mut certificates = Vec::new();
+    while !embedded.0.is_empty() {
+        certificates.push(embedded.read()?.encoded);
+    }
+    Ok(certificates)
+}
+
+/// Returns the fields of a message, starting at its content.
+fn signed_data_fields(ber: &[u8]) -> Result<Elements<'_>, Pkcs7Error> {
+    let mut info = Elements(ber).only(SEQUENCE)?;
+    info.expect_oid(SIGNED_DATA)?;
+    let mut fields = info.only(CONTEXT_0)?.only(SEQUENCE)?;
+    let _version = fields.take(INTEGER)?;
+    let _digest_algorithms = fields.take(SET)?;
+    Ok(fields)
 }
 
 fn read_content(mut info: Elements<'_>) -> Result<Vec<u8>, Pkcs7Error> {

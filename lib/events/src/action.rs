@@ -7,7 +7,7 @@ use crate::detection::pattern::matches_pattern;
 
 /// All audit event actions, except for continuations and denied API methods.
 const ACTIONS: &str = "\
-    agent.adopt agent.attest agent.ban agent.evict agent.replace-key agent.resume approvals.change \
+    agent.adopt agent.attest agent.ban agent.evict agent.expire agent.replace-key agent.resume agent.unban approvals.change \
     audit.archive audit.drop audit.lost audit.release \
     authenticator.add authenticator.withdraw authority.activate authority.adopt authority.append authority.import \
     authority.prepare authority.prove authority.publish authority.request authority.retire authority.revoke \
@@ -23,7 +23,7 @@ const ACTIONS: &str = "\
     request.allow request.approve request.confirm request.deny request.emergency request.expire request.open \
     request.unconfirmed request.void secret.allow secret.create secret.delete secret.read secret.release \
     secret.rotate secret.update secret.withdraw server.admit server.change server.compromise server.forget \
-    server.remove server.renew-key server.retire-key \
+    server.allow-list server.remove server.renew-key server.retire-key \
     server.svid-prefix settings.change state.prune svid.issue svid.mint token.create token.exchange \
     token.revoke tpm.create tpm.delete trust-domain-key.confirm trust-domain-key.prepare vault.drop vault.put \
     vault.rekey vault.reseal vault.wrap wit.issue witnesses.change x509.issue";

@@ -134,6 +134,8 @@ pub struct RegistrationEntry {
     pub key_type: KeyType,
     /// Whether its workloads receive only ML-DSA roots, and therefore reject peers with classical certificates.
     pub require_post_quantum: bool,
+    /// The `owner` of the configuration files that manage it, or empty. It has no effect on authorization.
+    pub owner: String,
 }
 
 /// An error validating an entry.
@@ -228,6 +230,24 @@ pub enum EntryError {
         "a node alias has no SVID, so it cannot have a key type; set it on the entries under the alias"
     )]
     AliasWithKeyType,
+    /// The owner's name is malformed.
+    #[error(
+        "an owner has at most 255 letters, digits, dots, hyphens and underscores, and starts with a letter or digit"
+    )]
+    InvalidOwner,
+}
+
+/// Validates the name of an owner of configuration files.
+///
+/// # Errors
+/// [`EntryError::InvalidOwner`].
+pub fn validate_owner(name: &str) -> Result<(), EntryError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let is_valid = name.starts_with(char::is_alphanumeric) && name.chars().all(is_allowed);
+    match is_valid && name.len() <= 255 {
+        true => Ok(()),
+        false => Err(EntryError::InvalidOwner),
+    }
 }
 
 impl RegistrationEntry {
@@ -244,6 +264,9 @@ impl RegistrationEntry {
             return Err(EntryError::HintTooLong {
                 length: self.hint.len(),
             });
+        }
+        if !self.owner.is_empty() {
+            validate_owner(&self.owner)?;
         }
         self.validate_key_type()
     }
@@ -404,6 +427,7 @@ mod tests {
             jwt_svid_include_jti: false,
             key_type: KeyType::default(),
             require_post_quantum: false,
+            owner: String::new(),
         }
     }
 

@@ -87,6 +87,17 @@ pub fn encode_certificates<C: AsRef<[u8]>>(chain: impl IntoIterator<Item = C>) -
 /// # Errors
 /// [`PemError`] if any block is malformed.
 pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    parse_certificates_and(&[], text)
+}
+
+/// Like [`parse_certificates`], but also returns the contents of blocks with `other_labels`.
+///
+/// # Errors
+/// [`PemError`] if any block is malformed.
+pub fn parse_certificates_and(
+    other_labels: &[&str],
+    text: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let text = text::decode_text(text)?;
     let mut found = Vec::new();
     let mut rest = text.as_ref();
@@ -114,7 +125,7 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
         }
         rest = after;
         let is_trusted = label == "TRUSTED CERTIFICATE";
-        if !CERTIFICATE_LABELS.contains(&label) {
+        if !CERTIFICATE_LABELS.contains(&label) && !other_labels.contains(&label) {
             continue;
         }
         let der = LENIENT_BASE64

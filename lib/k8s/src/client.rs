@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem::{self, PemError};
+use mintmark_identity::svid::x509::usability::{check_roots, check_validity};
 use mintmark_identity::text;
 use mintmark_runtime::boot_instant::OsClock;
 use mintmark_runtime::config::ConfigError;
@@ -103,6 +105,21 @@ impl KubernetesAccess {
             .map_err(|error| unusable(path, error))?;
         let installed = plugin.map_or(Ok(()), |plugin| plugin.check_installed(disk));
         installed.map_err(|problem| unusable(path, problem))
+    }
+
+    /// Reports an expired CA or client certificate in a kubeconfig. [`Self::check`] reports all other problems.
+    pub fn expiry_problem(&self, disk: &dyn Disk, now: Timestamp) -> Option<String> {
+        let (Self::Kubeconfig(path)
+        | Self::SelfContainedKubeconfig(path)
+        | Self::KubeconfigWithExec(path)) = self
+        else {
+            return None;
+        };
+        let trust = kubeconfig::load_kubeconfig(disk, path, self).ok()?.0.trust;
+        let own = trust.identity.as_ref().and_then(|(chain, _)| chain.first());
+        let checked = own.map_or(Ok(()), |leaf| check_validity(leaf, now));
+        let problem = checked.and(check_roots(&trust.roots, now)).err()?;
+        Some(format!("{}: {problem}", path.display()))
     }
 }
 
@@ -254,6 +271,18 @@ impl KubernetesClient {
     /// [`KubernetesError::NotInCluster`] outside a pod.
     pub fn own_namespace(&self) -> Result<String, KubernetesError> {
         self.read_own("namespace")
+    }
+
+    /// Returns the client certificate chain, which may be empty, and the token that the next request would present.
+    ///
+    /// # Errors
+    /// If they cannot be loaded.
+    pub async fn current_credentials(
+        &self,
+    ) -> Result<(Vec<CertificateDer<'static>>, Option<String>), KubernetesError> {
+        let ConnectionSettings { trust, token, .. } = self.reach().await?;
+        let chain = trust.identity.map(|(chain, _)| chain);
+        Ok((chain.unwrap_or_default(), token))
     }
 
     async fn ask<T: DeserializeOwned>(

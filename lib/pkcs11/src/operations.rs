@@ -9,6 +9,8 @@ use mintmark_pkcs11::{Cause, Failure, KeyAttributes, Operation, Output};
 
 use crate::failure::classify;
 
+const TAG_BYTES: usize = 16;
+
 pub fn run(session: &Session, label: &str, operation: Operation) -> Result<Output, Failure> {
     let sign = |mechanism: Mechanism<'_>, input: &[u8]| {
         let key = find(session, ObjectClass::PRIVATE_KEY, label)?;
@@ -17,14 +19,14 @@ pub fn run(session: &Session, label: &str, operation: Operation) -> Result<Outpu
     };
     match operation {
         Operation::Encrypt {
-            mut iv,
+            iv,
             associated_data,
             plaintext,
         } => {
             let key = find(session, ObjectClass::SECRET_KEY, label)?;
-            let ciphertext = session.encrypt(&gcm(&mut iv, &associated_data)?, key, &plaintext);
+            let (iv, ciphertext) = encrypt(session, key, iv, &associated_data, &plaintext)?;
             Ok(Output::Encrypted {
-                ciphertext: ciphertext.map_err(classify)?,
+                ciphertext,
                 key_id: secret_key_id(session, key)?,
                 iv,
             })
@@ -55,6 +57,39 @@ pub fn run(session: &Session, label: &str, operation: Operation) -> Result<Outpu
             sign(Mechanism::MlDsa(context), &message)
         }
     }
+}
+
+/// Returns the IV that the token used, and the ciphertext with its tag.
+///
+/// A token in FIPS mode may insist on generating the IV, and PKCS#11 2.40 has no standard way to request that. AWS
+/// CloudHSM overwrites an IV of zeros. Thales Luna takes an empty IV, and appends its own to the output.
+fn encrypt(
+    session: &Session,
+    key: ObjectHandle,
+    random_iv: Vec<u8>,
+    associated_data: &[u8],
+    plaintext: &[u8],
+) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+    let attempt = |mut iv: Vec<u8>| {
+        let output = session.encrypt(&gcm(&mut iv, associated_data)?, key, plaintext);
+        let mut output = output.map_err(classify)?;
+        if output.len() > plaintext.len() + TAG_BYTES {
+            iv = output.split_off(plaintext.len() + TAG_BYTES);
+        }
+        // A token that took the placeholder literally would repeat its IV, so that output must not leave this process.
+        if iv.iter().all(|byte| *byte == 0) {
+            let detail = "the token returned no IV".to_owned();
+            return Err(Failure(Cause::WrongKeyType, detail));
+        }
+        Ok((iv, output))
+    };
+    // The empty IV has capacity, so that the library does not receive a dangling pointer.
+    let (zeros, empty) = (vec![0; random_iv.len()], Vec::with_capacity(TAG_BYTES));
+    // Vendors refuse an IV with different codes, so any failure leads to the next attempt.
+    attempt(random_iv).or_else(|first| {
+        let generated = attempt(zeros).or_else(|_| attempt(empty));
+        generated.map_err(|_| first)
+    })
 }
 
 fn gcm<'a>(iv: &'a mut [u8], associated_data: &'a [u8]) -> Result<Mechanism<'a>, Failure> {

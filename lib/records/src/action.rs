@@ -35,6 +35,10 @@ pub fn decode_action(action: &[u8]) -> Option<Body> {
 )]
 pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
     match &decode_action(action)? {
+        Body::EvictAgent(body) => Some(vec![format!(
+            "lift the ban on {}: its node can attest again",
+            body.agent_id
+        )]),
         Body::ReadmitInstance(body) => Some(text::readmit_instance(body)),
         Body::CreateTpmEnrolments(body) => Some(text::create_tpm_enrolments(body)),
         Body::ChangeWitnesses(body) => Some(text::witnesses(body)),
@@ -94,7 +98,6 @@ pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
         | Body::EndGrant(_)
         | Body::EndSession(_)
         | Body::EraseOperatorName(_)
-        | Body::EvictAgent(_)
         | Body::ExchangeToken(_)
         | Body::ForgetServer(_)
         | Body::HoldIssuing(_)

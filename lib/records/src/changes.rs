@@ -27,8 +27,8 @@ pub const SECRETS: &str = "secrets";
 /// The field that lists the roles, marks and delegations that the change makes available.
 pub const PRIVILEGES: &str = "privileges";
 
-/// The field that lists the entries, join tokens and API keys through which the change can be used. It is present only
-/// in requests.
+/// The field that lists the entries, credentials and future nodes through which the change can be used. A request's last
+/// item lists all of them for approvers. A change lists only the future nodes, for the site policy.
 pub const REACHED_BY: &str = "reached_by";
 
 /// Joins selectors into one line. Selectors that contain spaces or quotes are quoted, so that a single selector cannot

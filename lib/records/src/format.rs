@@ -70,6 +70,14 @@ pub const FORMAT_ROTATION_DEADLINES: u32 = 8;
 pub const FORMAT_AUDIT_ARCHIVE: u32 = 8;
 /// First format with ML-DSA roots, key types for entries, and renewable peer keys.
 pub const FORMAT_POST_QUANTUM: u32 = 8;
+/// Entries record the owner of the files that manage them.
+pub const FORMAT_ENTRY_OWNERS: u32 = 8;
+/// First format in which a KEK migration can be cancelled.
+pub const FORMAT_KEK_CANCELLATION: u32 = 8;
+/// First format in which a ban covers all agents of a machine, and a connected cluster has a limited number of nodes.
+pub const FORMAT_MACHINE_BANS: u32 = 8;
+/// First format in which approvals and the site policy cover nodes that can attest later, and the lifting of bans.
+pub const FORMAT_FUTURE_NODES: u32 = 8;
 
 /// Returns the earliest format that supports all the fields set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {
@@ -104,6 +112,9 @@ pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authorit
 pub fn server_format(server: Option<&Server>) -> u32 {
     match server {
         Some(server) if server.peer_key_renewal.is_some() => FORMAT_POST_QUANTUM,
+        Some(server) if server.kek_migration.is_some_and(|one| one.cancel) => {
+            FORMAT_KEK_CANCELLATION
+        }
         Some(server) if server.kek_migration.is_some() => FORMAT_GUARDS,
         Some(server) if server.non_voter => FORMAT_NON_VOTERS,
         Some(server) if server.compromised => FORMAT_AUTHORITY_REPLACEMENT,

@@ -16,12 +16,14 @@ use self::tree::Node;
 use crate::disk::Disk;
 
 mod deserializer;
+mod documents;
 mod suggest;
 mod tree;
 mod unknown_keys;
 
 pub use mintmark_identity::duration::DurationText;
 
+pub use self::documents::{YamlDocument, YamlError};
 pub use self::suggest::closest_word;
 
 /// The directory in which systemd provides service credentials.

@@ -15,6 +15,7 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsConnector};
 
 use crate::network::BoxStream;
 
+pub mod client_certificate;
 pub mod failure;
 pub mod system_roots;
 pub mod web;

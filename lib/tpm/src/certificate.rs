@@ -1,4 +1,4 @@
-//! Extracts EK certificates from NV storage, and verifies that they were issued by a manufacturer's CA.
+//! Extracts EK certificates from NV storage or a file, and verifies that they were issued by a manufacturer's CA.
 //!
 //! A certificate proves only that a key belongs to a genuine TPM. Whether the node may join is determined by its
 //! enrolment. Web PKI validators reject many genuine EK certificates because of their critical extensions or encoding,
@@ -8,6 +8,7 @@
 use der::Decode as _;
 use der::asn1::AnyRef;
 use der::oid::AssociatedOid as _;
+use mintmark_identity::pem;
 use mintmark_identity::svid::x509::structure::{CertificateParts, PublicKeyParts};
 use x509_cert::ext::pkix::BasicConstraints;
 
@@ -38,6 +39,36 @@ pub fn split_certificates(stored: &[u8]) -> Vec<&[u8]> {
     certificates
 }
 
+/// Parses a file with an EK certificate and its intermediates, in PEM or DER format.
+fn parse_file(content: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    let in_der = split_certificates(content);
+    let chain: Vec<Vec<u8>> = if in_der.is_empty() {
+        let in_pem = pem::parse_certificates(content).map_err(|error| error.to_string())?;
+        in_pem.iter().map(|der| der.to_vec()).collect()
+    } else {
+        in_der.into_iter().map(<[u8]>::to_vec).collect()
+    };
+    if chain.is_empty() {
+        Err("it contains no certificate in PEM or DER format".to_owned())
+    } else if chain.len() > CERTIFICATES_MAX {
+        Err(format!("it has more than {CERTIFICATES_MAX} certificates"))
+    } else if parse_all(&chain).len() < chain.len() {
+        Err("it contains a malformed certificate".to_owned())
+    } else {
+        Ok(chain)
+    }
+}
+
+/// Parses such a file, and puts the certificate of `key` first.
+pub(crate) fn chain_in_file(content: &[u8], key: &EndorsementKey) -> Result<Vec<Vec<u8>>, String> {
+    let mut chain = parse_file(content)?;
+    let leaf = parse_all(&chain).iter().position(|one| certifies(one, key));
+    let key_type = key.key_type();
+    let leaf = leaf.ok_or_else(|| format!("it is not for this TPM's {key_type} key"))?;
+    chain.swap(0, leaf);
+    Ok(chain)
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EkCertificateError {
     #[error("the TPM has no certificate for its {0} endorsement key")]
@@ -64,10 +95,7 @@ pub fn verify(
         .split_first()
         .ok_or(EkCertificateError::Missing(key.key_type()))?;
     let mut child = CertificateParts::parse(leaf).map_err(|_| EkCertificateError::Malformed)?;
-    // Compare only the key itself, because some manufacturers label an RSA key as RSAES-OAEP.
-    let key_bits = |spki| PublicKeyParts::parse(spki).ok().map(|parts| parts.key);
-    let spki = key.spki();
-    if key_bits(child.tbs.spki).is_none_or(|bits| Some(bits) != key_bits(&spki)) {
+    if !certifies(&child, key) {
         return Err(EkCertificateError::OtherKey);
     }
     let authorities = parse_all(authorities);
@@ -87,6 +115,13 @@ pub fn verify(
         let next = intermediates.iter().position(is_issuer);
         child = intermediates.swap_remove(next.ok_or(EkCertificateError::UnknownIssuer)?);
     }
+}
+
+/// Compares only the key itself, because some manufacturers label an RSA key as RSAES-OAEP.
+fn certifies(certificate: &CertificateParts<'_>, key: &EndorsementKey) -> bool {
+    let spki = key.spki();
+    let key_bits = |spki| PublicKeyParts::parse(spki).ok().map(|parts| parts.key);
+    key_bits(certificate.tbs.spki).is_some_and(|bits| Some(bits) == key_bits(&spki))
 }
 
 fn parse_all(certificates: &[impl AsRef<[u8]>]) -> Vec<CertificateParts<'_>> {
@@ -206,6 +241,29 @@ mod tests {
         ] {
             let result = verify(&ek.public(), &presented, &[root.issued_by(&root)]);
             assert_eq!(result, Err(expected));
+        }
+    }
+
+    #[test]
+    fn a_file_has_the_keys_chain_in_pem_or_der_and_in_any_order() {
+        let (root, ek) = (Party::ca("root"), Party::endorsement_key());
+        let chain = [ek.issued_by(&root), root.issued_by(&root)];
+        let reversed = pem::encode_certificates(chain.iter().rev());
+        let from_windows = format!("\u{feff}{}", reversed.replace('\n', "\r\n"));
+        for content in [chain.concat(), reversed.clone().into(), from_windows.into()] {
+            assert_eq!(chain_in_file(&content, &ek.public()).unwrap(), chain);
+        }
+        for (content, expected) in [
+            (b"<html>Not Found</html>".to_vec(), "no certificate"),
+            (reversed.repeat(4).into(), "more than 6"),
+            (vec![0x30, 0x82, 0, 1, 0], "malformed"),
+            (
+                Party::endorsement_key().issued_by(&root),
+                "not for this TPM",
+            ),
+        ] {
+            let problem = chain_in_file(&content, &ek.public()).unwrap_err();
+            assert!(problem.contains(expected), "{problem}");
         }
     }
 

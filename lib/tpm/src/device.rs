@@ -26,7 +26,7 @@ use tpm2_protocol::frame::{
     TpmPolicySecretResponse, TpmStartAuthSessionCommand, TpmStartAuthSessionResponse,
 };
 
-use crate::certificate::{CERTIFICATES_MAX, split_certificates};
+use crate::certificate::{CERTIFICATES_MAX, chain_in_file, split_certificates};
 use crate::connection::{Connection, marshal};
 use crate::error::TpmError;
 use crate::key::{AttestationKey, EndorsementKey, KeyType, no_cipher};
@@ -50,6 +50,8 @@ pub struct TpmSettings {
     pub device: PathBuf,
     pub key_type: KeyType,
     pub endorsement_password_file: Option<PathBuf>,
+    /// A file whose certificates are presented instead of those in NV storage.
+    pub ek_certificate_path: Option<PathBuf>,
 }
 
 /// The TPM of this node. It is opened for each operation.
@@ -110,10 +112,18 @@ impl BlockingTpm {
         let (_, public) = create_attestation_key(tpm)?;
         let attestation_key = AttestationKey::parse(&marshal(&public)?)
             .map_err(|error| TpmError::Malformed(error.to_string()))?;
+        let certificates = match &self.settings.ek_certificate_path {
+            Some(path) => {
+                let content = self.host.disk.read(path).map_err(|error| error.to_string());
+                let chain = content.and_then(|content| chain_in_file(&content, &endorsement_key));
+                chain.map_err(|problem| TpmError::CertificateFile(path.clone(), problem))?
+            }
+            None => read_certificates(tpm, self.settings.key_type)?,
+        };
         Ok(Evidence {
             endorsement_key,
             attestation_key,
-            certificates: read_certificates(tpm, self.settings.key_type)?,
+            certificates,
         })
     }
 

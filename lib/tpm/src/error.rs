@@ -23,6 +23,8 @@ pub enum TpmError {
     PasswordWrong,
     #[error("the endorsement password in {} cannot be used: {}", .0.display(), .1)]
     PasswordFile(PathBuf, String),
+    #[error("the EK certificate in {} cannot be used: {}", .0.display(), .1)]
+    CertificateFile(PathBuf, String),
     #[error("the TPM does not support {0} endorsement keys")]
     KeyTypeUnsupported(KeyType),
     #[error("the TPM rejected {0} with {1} ({code:#x})", code = .1.value())]
@@ -54,6 +56,9 @@ impl TpmError {
             Self::PasswordRequired | Self::PasswordWrong | Self::PasswordFile(..) => {
                 "put the TPM's endorsement password in a file with mode 600, and name it with \
                  `attestation.tpm.endorsement_password_file` or `--endorsement-password-file`"
+            }
+            Self::CertificateFile(..) => {
+                "download this key's certificate from the TPM's manufacturer, or remove `attestation.tpm.ek_certificate_path`"
             }
             Self::KeyTypeUnsupported(_) => {
                 "choose another type with `attestation.tpm.key_type` or `--key-type`, and enrol that key's hash"

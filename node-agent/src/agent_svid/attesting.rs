@@ -16,7 +16,7 @@ use super::{
     denial::fatal_error_for_denial, store::StoredIdentity,
 };
 use crate::{
-    attestation::{NodeAttestor, attest},
+    attestation::{NodeAttestor, attest, collect_evidence},
     cache::state::AgentDenial,
     code,
     csr::KeyWithCsr,
@@ -152,9 +152,10 @@ async fn attest_on_any_server(
     servers: &ServerClient,
     key: &KeyWithCsr,
 ) -> Result<Vec<Vec<u8>>, Status> {
+    let payload = &collect_evidence(attestor).await?;
     let unconfirmed = &OnceLock::new();
     let chain = servers.call(|address| async move {
-        let outcome = attest(attestor, servers.channel(&address), key).await;
+        let outcome = attest(attestor, payload, servers.channel(&address), key).await;
         outcome.inspect_err(|status| {
             if mintmark_error_code(status).as_deref() == Some(EVIDENCE_UNCONFIRMED_CODE) {
                 unconfirmed.get_or_init(|| status.clone());

@@ -81,8 +81,48 @@ async fn challenges_are_answered_until_there_is_an_svid() {
         let target = DialTarget::Tcp { address, tls: None };
         let channel = create_channel(Arc::clone(&host.network), target, ChannelOptions::default());
         let key = KeyWithCsr::generate(KeyAlgorithm::EcP256, None).unwrap();
-        let chain = attest(&attestor, channel, &key).await.unwrap();
-        assert_eq!(chain, [[rounds]]);
+        let payload = collect_evidence(&attestor).await.unwrap();
+        let chain = attest(&attestor, &payload, channel.clone(), &key).await;
+        assert_eq!(chain.unwrap(), [[rounds]]);
+        if rounds > 0 {
+            let stalled = attest(&Stalled("tpm"), &payload, channel, &key).await;
+            assert!(stalled.unwrap_err().message().contains("the TPM did not"));
+        }
+    }
+}
+
+/// An attestor for this method that never responds.
+#[derive(Debug)]
+struct Stalled(&'static str);
+
+#[async_trait]
+impl NodeAttestor for Stalled {
+    fn method(&self) -> &'static str {
+        self.0
+    }
+
+    async fn payload(&self) -> Result<SecretBytes, NoEvidence> {
+        std::future::pending().await
+    }
+
+    async fn answer_challenge(&self, _: &[u8], _: &[u8; 32]) -> Result<SecretBytes, NoEvidence> {
+        std::future::pending().await
+    }
+
+    fn can_reattest(&self) -> bool {
+        true
+    }
+
+    fn fingerprint(&self) -> String {
+        String::new()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_names_the_source_of_the_evidence() {
+    for (method, expected) in [("tpm", "the TPM"), ("x509pop", "no x509pop evidence")] {
+        let error = collect_evidence(&Stalled(method)).await.unwrap_err();
+        assert!(error.0.contains(expected), "{error}");
     }
 }
 

@@ -25,6 +25,8 @@ pub struct RawSettings {
     pub key_type: KeyType,
     /// A file with the password of the endorsement hierarchy, if it has one.
     pub endorsement_password_file: Option<PathBuf>,
+    /// A file with the EK certificate, for a TPM that does not store it.
+    pub ek_certificate_path: Option<PathBuf>,
 }
 
 impl RawSettings {
@@ -42,6 +44,7 @@ impl RawSettings {
             device,
             key_type: self.key_type,
             endorsement_password_file: self.endorsement_password_file,
+            ek_certificate_path: self.ek_certificate_path,
         })
     }
 }

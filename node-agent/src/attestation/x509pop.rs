@@ -16,9 +16,9 @@ use mintmark_identity::{
     entropy::draw_bytes,
     pem::parse_certificates,
     secret::SecretBytes,
-    svid::x509::X509Svid,
+    svid::x509::{Certificate, X509Svid, usability::check_validity},
     text::decode_text,
-    x509pop::{METHOD, answer_challenge, write_payload},
+    x509pop::{METHOD, X509PopPublicKey, answer_challenge, write_payload},
 };
 use mintmark_proto::spiffe::workload::{
     X509svidRequest, spiffe_workload_api_client::SpiffeWorkloadApiClient,
@@ -128,6 +128,65 @@ impl X509PopAttestor {
             settings,
             shown: Mutex::default(),
         }
+    }
+
+    /// Explains why servers may refuse the configured files, if they can be read, and whether that is certain.
+    /// Attestation itself does not depend on this, because the server's clock decides.
+    #[must_use]
+    pub fn describe_unusable_files(&self) -> Option<(String, bool)> {
+        let X509PopSettings::Files {
+            certificate,
+            private_key,
+            intermediates,
+        } = &self.settings
+        else {
+            return None;
+        };
+        let mut chain = self.read_certificates(certificate).ok()?;
+        chain.extend(
+            intermediates
+                .iter()
+                .flat_map(|path| self.read_certificates(path).unwrap_or_default()),
+        );
+        let (leaf, issuers) = chain.split_first()?;
+        let file = certificate.display();
+        let Certificate { parts, content } = match Certificate::parse(leaf) {
+            Ok(parsed) => parsed,
+            Err(error) => return Some((format!("{file}: {error}"), true)),
+        };
+        let key = self.read_key(private_key).ok();
+        let public_key = key.as_ref().and_then(|key| key.public_key());
+        let now = self.host.clock.now();
+        let problem = if public_key.is_some_and(|spki| spki.as_ref() != parts.tbs.spki) {
+            format!(
+                "its first certificate does not match the key in {}",
+                private_key.display()
+            )
+        } else if let Err(error) = X509PopPublicKey::from_spki(parts.tbs.spki) {
+            error.to_string()
+        } else if content.is_ca()
+            || !content
+                .key_usage
+                .is_some_and(|usage| usage.digital_signature())
+        {
+            "a node's certificate needs the key usage digitalSignature, and must not be a CA"
+                .to_owned()
+        } else if let Err(problem) = check_validity(leaf, now) {
+            problem
+        } else {
+            // A renewed intermediate may be listed beside its predecessor.
+            let subject =
+                |der: &[u8]| Some(Certificate::parse(der).ok()?.parts.tbs.subject.to_vec());
+            let valid = issuers
+                .iter()
+                .filter(|one| check_validity(one, now).is_ok());
+            let valid = Vec::from_iter(valid.map(|one| subject(one)));
+            let lapsed = issuers.iter().find(|one| !valid.contains(&subject(one)))?;
+            let problem = check_validity(lapsed, now).err()?;
+            // The path to a server's CA may not need it, as with an old cross-signed root.
+            return Some((format!("{file}: in its chain, {problem}"), false));
+        };
+        Some((format!("{file}: {problem}"), true))
     }
 
     async fn certificate(&self) -> Result<NodeCertificate, NoEvidence> {

@@ -288,6 +288,7 @@ pub fn entry_for(id: &str, path: &str, selectors: &[&str]) -> RegistrationEntry 
         jwt_svid_include_jti: false,
         key_type: KeyType::default(),
         require_post_quantum: false,
+        owner: String::new(),
     }
 }
 

@@ -439,11 +439,36 @@ pub struct Health {
     pub unheard_members: ::prost::alloc::vec::Vec<u64>,
     #[prost(message, optional, tag = "280")]
     pub audit_archive: ::core::option::Option<AuditArchiveHealth>,
+    /// absent: never requested, or an older release
+    #[prost(message, optional, tag = "290")]
+    pub unseal_check: ::core::option::Option<UnsealCheck>,
+    #[prost(message, repeated, tag = "320")]
+    pub credentials: ::prost::alloc::vec::Vec<CredentialHealth>,
+}
+/// Whether a server would unseal after a restart, with the files that are now on its disk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnsealCheck {
+    /// if set, the other fields are from an earlier check
+    #[prost(bool, tag = "1")]
+    pub running: bool,
+    /// empty: it would unseal
+    #[prost(string, tag = "2")]
+    pub problem: ::prost::alloc::string::String,
+    /// the key that decrypted the vault
+    #[prost(string, tag = "3")]
+    pub key: ::prost::alloc::string::String,
+    /// the server has only a copy of that key, and cannot see the original
+    #[prost(bool, tag = "4")]
+    pub unverified: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrateKekRequest {
+    /// false: to the local key or passphrase
     #[prost(bool, tag = "1")]
     pub to_key_services: bool,
+    /// cancels the pending migration instead. Requires format 8; release 0.4 ignores the field
+    #[prost(bool, tag = "2")]
+    pub cancel: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrateKekResponse {
@@ -466,6 +491,15 @@ pub struct KekHealth {
     /// empty: that migration is complete
     #[prost(string, tag = "3")]
     pub migration_error: ::prost::alloc::string::String,
+    /// empty after a restart, or from an older release
+    #[prost(string, tag = "4")]
+    pub migration_next_step: ::prost::alloc::string::String,
+    /// that request was a cancellation
+    #[prost(bool, tag = "5")]
+    pub migration_cancelled: bool,
+    /// the vault already used the configured key, whose original the server cannot see
+    #[prost(bool, tag = "6")]
+    pub migration_skipped: bool,
 }
 /// One copy of a key-encryption key, wrapped by a key service.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -486,6 +520,23 @@ pub struct KekCopy {
     pub error: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub next_step: ::prost::alloc::string::String,
+}
+/// The last check of a server's credentials for its upstream CA or for a key service that unseals it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CredentialHealth {
+    /// its name under `kek.services`; empty: the upstream CA
+    #[prost(string, tag = "1")]
+    pub kek_service: ::prost::alloc::string::String,
+    #[prost(int64, tag = "2")]
+    pub checked_at_ms: i64,
+    /// empty: the check succeeded
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+    /// describes a credential that the server cannot renew indefinitely
+    #[prost(string, tag = "4")]
+    pub expiry: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub expires_soon: bool,
 }
 /// Replication from the leader to one member, as the leader measures it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

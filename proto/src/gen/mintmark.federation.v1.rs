@@ -86,6 +86,9 @@ pub struct Domain {
     /// keys of its bundle that workloads do not receive, each with the reason
     #[prost(string, repeated, tag = "12")]
     pub dropped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// set if none of its X.509 authorities is currently valid
+    #[prost(string, tag = "13")]
+    pub expiry_problem: ::prost::alloc::string::String,
 }
 /// Generated client implementation.
 #[cfg(feature = "services")]

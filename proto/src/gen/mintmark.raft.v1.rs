@@ -771,8 +771,12 @@ pub mod prune_agents {
 /// Requests that every current server reseal its vault under a new key-encryption key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrateKek {
+    /// false: the local key or passphrase
     #[prost(bool, tag = "1")]
     pub to_key_services: bool,
+    /// cancels the pending migration instead; format 8
+    #[prost(bool, tag = "2")]
+    pub cancel: bool,
 }
 /// Records that an agent with an expired SVID proved possession of its last key (architecture, 5.1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1657,8 +1661,12 @@ pub struct EndDelegation {
 /// The acting server attests nodes by SVIDs whose path has this prefix (`x509pop` in mode `spiffe`).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordSvidPrefix {
+    /// empty: the default prefix, or none
     #[prost(string, tag = "1")]
     pub prefix: ::prost::alloc::string::String,
+    /// The accounts, projects and clusters whose nodes it also attests, as node selectors. Since format 8.
+    #[prost(string, repeated, tag = "2")]
+    pub allow_list: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The stored reason for a refusal. `number` identifies the user-facing message in
 /// `ca-server/state/src/core/refusals.rs`.
@@ -2271,6 +2279,9 @@ pub struct CompareRequest {
     /// of the last committed entry; absent: an older release
     #[prost(message, optional, tag = "2")]
     pub committed_under: ::core::option::Option<Leadership>,
+    /// starts the check that Health.unseal_check reports
+    #[prost(bool, tag = "3")]
+    pub check_unseal: bool,
 }
 /// A term of one leader. A leader never resumes a term after a restart, so each term has one boot ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

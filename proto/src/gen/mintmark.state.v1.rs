@@ -187,6 +187,9 @@ pub struct Entry {
     /// format 8
     #[prost(bool, tag = "19")]
     pub require_post_quantum: bool,
+    /// the `owner` of the files that manage the entry. Format 8
+    #[prost(string, tag = "20")]
+    pub owner: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AttestedNode {
@@ -452,6 +455,8 @@ pub struct KekMigration {
     pub to_key_services: bool,
     #[prost(int64, tag = "2")]
     pub requested_at_ms: i64,
+    #[prost(bool, tag = "3")]
+    pub cancel: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VaultRecord {
@@ -1001,6 +1006,8 @@ pub struct SvidPrefix {
     pub node_id: u64,
     #[prost(string, tag = "2")]
     pub prefix: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub allow_list: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -171,6 +171,9 @@ pub struct Entry {
     pub key_type: ::prost::alloc::string::String,
     #[prost(bool, tag = "1002")]
     pub require_post_quantum: bool,
+    /// not masked: an update changes it unless it is empty. Ignored before format 8
+    #[prost(string, tag = "1003")]
+    pub owner: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Entry`.
 pub mod entry {

@@ -75,6 +75,7 @@ prop_compose! {
             disable_x509_svid_prefetch: no_prefetch,
             jwt_svid_include_jti: jti,
             key_type, require_post_quantum,
+            owner: String::new(),
         }
     }
 }
@@ -191,6 +192,7 @@ fn full_entry() -> RegistrationEntry {
         jwt_svid_include_jti: true,
         key_type: KeyType::MlDsa65,
         require_post_quantum: true,
+        owner: String::new(),
     }
 }
 

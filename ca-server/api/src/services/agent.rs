@@ -3,6 +3,7 @@
 //! A ban or an eviction takes effect when its command is committed (see `mintmark_state::agents`). A renewed agent SVID
 //! replaces the previous one only once the agent has presented it. Initial attestation is in `attest`.
 
+mod ban_notes;
 mod filter;
 pub mod pruning;
 mod token;
@@ -17,6 +18,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::convert::agent::agent_to_spire;
 use mintmark_proto::convert::svid::join_token_to_spire;
+use mintmark_proto::header::BAN_NOTE_HEADER;
 use mintmark_proto::mintmark::approval::v1::JoinNode;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::raft::v1::{BanAgent, CreateJoinToken, EvictAgent, command};
@@ -27,6 +29,7 @@ use mintmark_state::State;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::ban_notes::ban_notes;
 use self::filter::AgentFilter;
 use self::token::NewJoinToken;
 use super::filter::PageRequest;
@@ -136,7 +139,15 @@ impl wire::agent_server::Agent for AgentService {
         let body = command::Body::BanAgent(BanAgent { agent_id });
         let proposer = permit.proposer();
         self.guard.propose(proposer, body, key).await?;
-        Ok(Response::new(()))
+        let agent = self.agent_id(request.get_ref().id.as_ref())?;
+        let methods: Vec<_> = self.attestors.iter().map(|one| one.method()).collect();
+        let consensus = &self.guard.consensus;
+        let notes = consensus.read(|state| ban_notes(state, &agent, &methods));
+        let mut response = Response::new(());
+        for note in notes.iter().filter_map(|note| note.parse().ok()) {
+            response.metadata_mut().append(BAN_NOTE_HEADER, note);
+        }
+        Ok(response)
     }
 
     async fn attest_agent(

@@ -19,8 +19,10 @@ use mintmark_proto::mintmark::raft::v1::{
     WithdrawAuthenticator, command,
 };
 use mintmark_proto::mintmark::state::v1::{Grant, Selector};
+use mintmark_queries::certificate_names::name_obstacle;
 use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_state::State;
+use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::filter::PageRequest;
@@ -147,7 +149,12 @@ impl wire::approvals_server::Approvals for ApprovalService {
         let state = self.guard.copy_state(&mut slot).await;
         let now = self.guard.host.clock.now();
         let requests = state.action_requests().filter(|one| is_wanted(&state, one));
-        let obstacles = slot.run_timed(|| state.request_obstacles(&Vec::from_iter(requests), now));
+        let requests = Vec::from_iter(requests);
+        let obstacles = slot.run_timed(|| {
+            let mut found = state.request_obstacles(&requests, now);
+            found.extend(requests.iter().filter_map(|one| name_obstacle(&state, one)));
+            found
+        });
         Ok(Response::new(wire::CheckRequestsResponse { obstacles }))
     }
 
@@ -195,6 +202,9 @@ impl wire::approvals_server::Approvals for ApprovalService {
         let (_, permit) = self.guard.authorize(&request, Action::Elevate).await?;
         let entropy = &*self.guard.host.entropy;
         let asked = request.into_inner();
+        if (1..=self.guard.host.clock.now().unix_millis()).contains(&asked.until_ms) {
+            return Err(ApiError::invalid("until", "is in the past").into());
+        }
         let proposer = permit.proposer();
         let grant = Some(Grant {
             id: GrantId::draw(entropy).to_string(),
@@ -358,6 +368,10 @@ fn visible_part(permit: &Permit, state: &State, request: &ActionRequest) -> Acti
     let oversees = permit.permitted_scopes(state, Permission::ReadClusterWide);
     if !oversees.is_everywhere() {
         request.changes.clear();
+    }
+    // Clients cannot interpret the numbered reasons that the state stores.
+    if request.state() == RequestState::Failed {
+        request.result = state.request_result(&request).encode_to_vec();
     }
     request
 }

@@ -132,12 +132,12 @@ impl AgentService {
             let metrics = &self.guard.metrics;
             metrics.count_attestation(evidence.method, outcome.is_ok());
         }
-        outcome.inspect_err(count_failure)?;
-        let asked =
-            self.svid_requests
-                .issue_first_agent_svid(permit, evidence.agent_id.clone(), csr);
+        let agent = outcome.inspect_err(count_failure)?;
+        let asked = self
+            .svid_requests
+            .issue_first_agent_svid(permit, agent.clone(), csr);
         let signed = self.guard.record_issuance(SvidKind::X509, asked).await?;
-        self.tell_namesakes(&evidence.agent_id);
+        self.tell_namesakes(&agent);
         Ok((signed, evidence.can_reattest))
     }
 
@@ -231,19 +231,23 @@ impl AgentService {
         Ok(verified?)
     }
 
-    /// Uses up evidence that works once, and records the node.
+    /// Uses up evidence that works once, records the node, and returns its agent ID.
     async fn admit(
         &self,
         caller: &Caller,
         evidence: &Verified<NodeEvidence>,
         csr_spki_sha256: &[u8],
         presented_key: Option<[u8; 32]>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<SpiffeId, ApiError> {
         let method = evidence.method;
         let instance = evidence.instance.as_ref();
         let presented_key = presented_key.filter(|_| is_binding_method(method));
+        let presented_key_sha256 = presented_key.map(Vec::from).unwrap_or_default();
+        let keys = [csr_spki_sha256, &presented_key_sha256];
+        let consensus = &self.guard.consensus;
+        let agent = consensus.read(|state| state.stable_agent_id(&evidence.agent_id, keys));
         let body = command::Body::AttestNode(AttestNode {
-            agent_id: evidence.agent_id.to_string(),
+            agent_id: agent.to_string(),
             attestation_type: evidence.method.to_owned(),
             selectors: selectors_to_state(&evidence.selectors),
             csr_spki_sha256: csr_spki_sha256.to_vec(),
@@ -255,13 +259,13 @@ impl AgentService {
             evidence_sha256: evidence.evidence_sha256.to_vec(),
             instance: instance.map_or_else(String::new, |name| format!("{method}:{name}")),
             ek_sha256: evidence.ek_sha256.map(Vec::from).unwrap_or_default(),
-            presented_key_sha256: presented_key.map(Vec::from).unwrap_or_default(),
+            presented_key_sha256,
         });
-        let subject = audit_subject_if_agent_known(&evidence.agent_id);
+        let subject = audit_subject_if_agent_known(&agent);
         self.guard
             .propose_for_anonymous(caller, body, subject)
             .await?;
-        Ok(())
+        Ok(agent)
     }
 }
 

@@ -20,7 +20,7 @@ use mintmark_access::{Action, Permit};
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_audit::AuditLog;
 use mintmark_backup::create::BackupSource;
-use mintmark_proto::header::PROBE_COMMIT_HEADER;
+use mintmark_proto::header::{CHECK_UNSEAL_HEADER, PROBE_COMMIT_HEADER};
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -198,7 +198,8 @@ impl wire::cluster_server::Cluster for ClusterService {
         let (commit_probe, frozen) = match request.metadata().contains_key(PROBE_COMMIT_HEADER) {
             true => {
                 // A server that has just stopped responding is still considered reachable for a few seconds.
-                let frozen = self.guard.consensus.refresh_member_health();
+                let check_unseal = request.metadata().contains_key(CHECK_UNSEAL_HEADER);
+                let frozen = self.guard.consensus.refresh_member_health(check_unseal);
                 let (probe, frozen) = tokio::join!(self.commit_prober.probe(), frozen);
                 (Some(probe), frozen)
             }
@@ -443,8 +444,12 @@ impl wire::cluster_server::Cluster for ClusterService {
     ) -> Result<Response<wire::MigrateKekResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::MigrateKek).await?;
         let key = parse_idempotency_key(&request)?;
-        let to_key_services = request.get_ref().to_key_services;
-        let body = command::Body::MigrateKek(MigrateKek { to_key_services });
+        let cancel = request.get_ref().cancel;
+        let to_key_services = request.get_ref().to_key_services && !cancel;
+        let body = command::Body::MigrateKek(MigrateKek {
+            to_key_services,
+            cancel,
+        });
         self.guard.propose(permit.proposer(), body, key).await?;
         let mut response = wire::MigrateKekResponse::default();
         self.guard.consensus.read(|state| {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use mintmark_access::{Action, Caller, Permit};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{DNS_NAMES_MAX, EntryId, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_proto::convert::entry::{
     apply_entry_update, entry_from_create_request, entry_to_spire, parse_requested_id,
 };
@@ -23,7 +23,8 @@ use mintmark_proto::mintmark::raft::v1::{
     CreateEntries, DeleteEntries, Refusal, UpdateEntries, command, update_entries,
 };
 use mintmark_proto::spire::{entry as wire, types};
-use mintmark_state::State;
+use mintmark_queries::certificate_names::check_entry_names;
+use mintmark_state::{FORMAT_ENTRY_OWNERS, State};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::batch::{EntryIdSource, ItemOutcome, check_batch_size};
@@ -266,9 +267,9 @@ impl EntryService {
         };
         // The creation time is later taken from the command.
         let mut entry = entry_from_create_request(entry, id, Timestamp::UNIX_EPOCH)?;
-        check_dns_names(&entry)?;
         self.validate(&entry)?;
         self.hide_join_tokens(&mut entry);
+        self.drop_unsupported_owner(&mut entry);
         self.check_import(permit, &entry)?;
         Ok(entry)
     }
@@ -385,11 +386,9 @@ impl EntryService {
         });
         let current = current.ok_or_else(|| no_entry(&id))?;
         let mut entry = apply_entry_update(&current, update, mask)?;
-        if entry.dns_names != current.dns_names {
-            check_dns_names(&entry)?;
-        }
         self.validate(&entry)?;
         self.hide_join_tokens(&mut entry);
+        self.drop_unsupported_owner(&mut entry);
         self.check_given_revision(&entry, &current, given_revision(update, mask))?;
         // If the entry changes before this command is applied, the update is rejected as stale and retried.
         Ok(update_entries::Update {
@@ -423,11 +422,18 @@ impl EntryService {
         })
     }
 
+    /// Ignores the owner until the upgrade is finished, as older servers do, so that pipelines keep working.
+    fn drop_unsupported_owner(&self, entry: &mut RegistrationEntry) {
+        if self.0.consensus.read(State::format_version) < FORMAT_ENTRY_OWNERS {
+            entry.owner.clear();
+        }
+    }
+
     fn hide_join_tokens(&self, entry: &mut RegistrationEntry) {
         self.0.consensus.read(|state| state.hide_join_tokens(entry));
     }
 
-    /// Rejects an entry up front if every server would reject it. No audit event is recorded.
+    /// Rejects an entry up front if it is invalid or cannot be signed. No audit event is recorded.
     fn validate(&self, entry: &RegistrationEntry) -> Result<(), ApiError> {
         self.0.consensus.read(|state| {
             let domain = state
@@ -435,7 +441,8 @@ impl EntryService {
                 .ok_or(ApiError::NotReady("the cluster is not initialized"))?;
             entry
                 .validate(domain)
-                .map_err(|error| ApiError::invalid("entry", error))
+                .map_err(|error| ApiError::invalid("entry", error))?;
+            check_entry_names(state, entry).map_err(|problem| ApiError::invalid("entry", problem))
         })
     }
 }
@@ -446,16 +453,6 @@ fn given_revision(update: &types::Entry, mask: Option<&types::EntryMask>) -> Opt
     let counts = mask.is_some_and(|mask| mask.revision_number);
     let base_revision = u64::try_from(update.revision_number).ok();
     base_revision.filter(|base_revision| counts && *base_revision > 0)
-}
-
-/// Checks that the number of DNS names does not exceed the maximum for a certificate.
-fn check_dns_names(entry: &RegistrationEntry) -> Result<(), ApiError> {
-    let count = entry.dns_names.len();
-    if count > DNS_NAMES_MAX {
-        let problem = format!("has {count} DNS names; at most {DNS_NAMES_MAX} are allowed");
-        return Err(ApiError::invalid("entry", problem));
-    }
-    Ok(())
 }
 
 /// Returns the origin that the request assigns to new entries, if any.

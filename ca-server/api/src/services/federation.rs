@@ -6,6 +6,7 @@ use mintmark_access::Action;
 use mintmark_federation::invitation::build_invitation;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile};
+use mintmark_identity::svid::x509::usability::check_bundle;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_state::{FederatedTrustDomain, State};
@@ -57,7 +58,7 @@ impl wire::federation_server::Federation for FederationService {
             let domains = state.federated_domains();
             let (domains, next_page_token) =
                 page.take_page(domains, |domain| domain.trust_domain().as_str());
-            let domains = domains.into_iter().map(|domain| show(domain, state));
+            let domains = domains.into_iter().map(|domain| show(domain, state, now));
             wire::ListDomainsResponse {
                 domains: domains.collect(),
                 next_page_token,
@@ -92,7 +93,7 @@ fn own_bundle(state: &State, endpoint: Option<&BundleEndpoint>, now: Timestamp) 
     }
 }
 
-fn show(domain: &FederatedTrustDomain, state: &State) -> wire::Domain {
+fn show(domain: &FederatedTrustDomain, state: &State, now: Timestamp) -> wire::Domain {
     let (record, bundle) = (domain.record(), domain.bundle());
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let entries = state.entries_federating_with(domain.trust_domain());
@@ -108,6 +109,9 @@ fn show(domain: &FederatedTrustDomain, state: &State) -> wire::Domain {
         problem: record.problem.clone(),
         failing_since_ms: record.failing_since_ms,
         entries: entries.count() as u64,
+        expiry_problem: bundle
+            .and_then(|one| check_bundle(one, now).err())
+            .unwrap_or_default(),
         dropped_keys: domain.dropped_keys().cloned().collect(),
     }
 }

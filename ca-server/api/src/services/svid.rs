@@ -10,11 +10,13 @@ use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::Audience;
 use mintmark_identity::svid::x509::VerifiedCsr;
+use mintmark_identity::svid::x509::csr::AllowedKeyType;
 use mintmark_proto::convert::svid::{JwtSvidRecord, X509SvidRecord};
 use mintmark_proto::mintmark::approval::v1::MintSvid;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::spire::{svid as wire, types};
 use mintmark_proto::urgency::Urgency;
+use mintmark_queries::certificate_names::active_name_rules;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_signer::issuance::release::{SignedJwt, SignedX509};
 use mintmark_signer::issuance::subject::SvidSubject;
@@ -46,6 +48,16 @@ impl wire::svid_server::Svid for SvidService {
         };
         let id = SpiffeId::parse(id).map_err(|error| ApiError::invalid("csr", error))?;
         let spiffe_id = self.mintable(id)?;
+        if names.other_name_count > 0 {
+            let problem = "has an IP address or another name that an SVID cannot carry: use only the URI and DNS names";
+            return Err(ApiError::invalid("csr", problem).into());
+        }
+        // Check now, so that nobody is asked to approve an SVID that cannot be issued.
+        let is_ml_dsa = csr.key_type() == AllowedKeyType::MlDsa65;
+        let rules = self.guard.consensus.read(active_name_rules);
+        let checked = rules.check(spiffe_id.as_str(), &names.dns_names, is_ml_dsa);
+        checked
+            .map_err(|problem| ApiError::invalid("csr", format!("cannot be signed: {problem}")))?;
         let ttl = ttl(request.ttl)?;
         let asked_for = Allowed::Mint(MintSvid {
             spiffe_id: spiffe_id.to_string(),

@@ -37,7 +37,7 @@ pub struct RawSettings {
 
 #[derive(Debug, Clone)]
 pub struct Settings {
-    pub(super) table: RawSettings,
+    pub(crate) table: RawSettings,
     pub(super) path: AgentPathTemplate,
     pub environment: Environment,
 }

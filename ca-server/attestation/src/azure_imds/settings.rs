@@ -54,7 +54,7 @@ pub struct RawTenant {
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// Maps each allowed subscription to its tenant. Both are in lower case.
-    pub(super) tenants: BTreeMap<String, String>,
+    pub(crate) tenants: BTreeMap<String, String>,
     pub(super) path: AgentPathTemplate,
     pub(super) require_fresh_evidence: bool,
     pub(super) resource_manager: Option<Endpoint>,

@@ -51,7 +51,7 @@ pub struct RawSettings {
 /// The validated `[attestation.gcp_iit]` settings.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    pub(super) projects: BTreeSet<String>,
+    pub(crate) projects: BTreeSet<String>,
     pub(super) path: AgentPathTemplate,
     pub(super) require_fresh_evidence: bool,
     pub(super) api_selectors: Option<ApiSelectors>,

@@ -55,7 +55,7 @@ pub struct LostDenial {
     pub entry: Option<EntryChange>,
     /// The whole change, if the log has it.
     pub change: Option<Change>,
-    /// For a ban, the agent's certificate selector or instance name, if recorded in the log.
+    /// For a ban, the agent's certificate selector, node UID selector or instance name, if recorded in the log.
     pub certificate_selector: String,
     /// The action that the restore took instead of an exact replay. Used in reports.
     pub remedy: Remedy,
@@ -391,9 +391,14 @@ impl PendingDenials {
         if method.is_some_and(is_binding_method) {
             return restored_instance(certificate, agent_id);
         }
+        // The state may predate the format that recorded this selector, and the epoch would then be refused.
+        let certificate = match certificate.parse() {
+            Ok(selector) if !state.is_machine_selector(&selector) => "",
+            _ => certificate,
+        };
         let is_known = state.agent_record(&agent).is_some();
         if state.format_version() >= FORMAT_GUARDS && (!is_known || !certificate.is_empty()) {
-            self.bans.insert(agent_id, certificate.clone());
+            self.bans.insert(agent_id, certificate.to_owned());
             return DenialReplayStep::Deferred;
         }
         if is_known {

@@ -52,10 +52,16 @@ impl FakeVault {
         self.keys.lock().unwrap().push(key);
     }
 
+    fn accepts(&self, headers: &HeaderMap) -> bool {
+        let token = headers.get("x-vault-token");
+        token.is_some_and(|token| token == self.token.lock().unwrap().as_str())
+    }
+
     /// Returns the routes of the API.
     pub fn router(&self) -> Router {
         Router::new()
             .route("/v1/transit/{operation}/{key}", any(handle))
+            .route("/v1/auth/token/lookup-self", any(look_up_token))
             .with_state(self.clone())
     }
 
@@ -71,17 +77,21 @@ impl FakeVault {
     }
 }
 
+/// The token never expires.
+async fn look_up_token(State(vault): State<FakeVault>, headers: HeaderMap) -> Response {
+    match vault.accepts(&headers) {
+        true => Json(json!({ "data": { "ttl": 0 } })).into_response(),
+        false => rejection(ErrorKind::WrongCredentials),
+    }
+}
+
 async fn handle(
     State(vault): State<FakeVault>,
     Path((operation, name)): Path<(String, String)>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let accepted = vault.token.lock().unwrap().clone();
-    if headers
-        .get("x-vault-token")
-        .is_none_or(|token| token != accepted.as_str())
-    {
+    if !vault.accepts(&headers) {
         return rejection(ErrorKind::WrongCredentials);
     }
     let keys = vault.keys.lock().unwrap().clone();

@@ -1,7 +1,10 @@
 //! Authenticated requests to Vault or OpenBao.
 //!
-//! Credential and CA files are read on each use, so they can be replaced. There are no background tasks. The client
-//! logs in again or renews a fixed token as part of a request.
+//! Credential and CA files are read on each use, so they can be replaced. There are no background tasks: the client
+//! logs in as part of a request, and its owner schedules [`VaultClient::keep_alive`].
+
+mod login;
+mod renewal;
 
 use std::fmt;
 use std::path::Path;
@@ -9,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode};
-use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem;
 use mintmark_runtime::Host;
 use mintmark_runtime::environment::Environment;
@@ -17,6 +19,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::http::client::HttpError;
 use mintmark_runtime::http::vault::VaultApi;
 use mintmark_runtime::http::web::{Retries, WebClient, WebError};
+use mintmark_runtime::tls::client_certificate::ClientCertificate;
 use rustls_pki_types::CertificateDer;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -24,19 +27,16 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
-use super::connection::{Connection, ConnectionConfig, Credentials, Login};
+use self::login::Session;
+use super::connection::{Connection, ConnectionConfig, Credentials};
 use super::response::parse_response;
+use crate::lifetime::certificate_validity;
 use crate::secret_file::read_secret;
 use crate::{ErrorKind, KeyServiceError};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough for several hundred versions of an ML-DSA key.
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
-/// Minimum time between two renewals of a fixed token.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay before a rejected AppRole secret is retried. By default, five failures less than 15 minutes apart lock the
-/// role for all servers.
-const REJECTED_SECRET_PAUSE: Duration = Duration::from_secs(3600);
 
 /// A client for one server, with one identity.
 pub struct VaultClient {
@@ -46,34 +46,9 @@ pub struct VaultClient {
     session: Mutex<Session>,
 }
 
-#[derive(Default)]
-struct Session {
-    /// The token from the last login, and the time until which it is used.
-    token: Option<(HeaderValue, Timestamp)>,
-    rejected: Option<RejectedSecret>,
-    renewed_at: Option<Timestamp>,
-}
-
-struct RejectedSecret {
-    secret: Zeroizing<String>,
-    at: Timestamp,
-    error: KeyServiceError,
-}
-
 #[derive(Deserialize)]
 struct Data<T> {
     data: T,
-}
-
-#[derive(Deserialize)]
-struct LoginResponse {
-    auth: Lease,
-}
-
-#[derive(Deserialize)]
-struct Lease {
-    client_token: String,
-    lease_duration: u64,
 }
 
 impl fmt::Debug for VaultClient {
@@ -123,7 +98,7 @@ impl VaultClient {
     /// # Errors
     /// If the login or the request fails.
     pub async fn read<T: DeserializeOwned + Send>(&self, path: &str) -> Result<T, KeyServiceError> {
-        self.request(path, None).await
+        self.data(path, &self.request(path, None).await?)
     }
 
     /// Posts to a path under `/v1/`, and returns the response's `data`.
@@ -135,96 +110,78 @@ impl VaultClient {
         path: &str,
         body: &Value,
     ) -> Result<T, KeyServiceError> {
-        self.request(path, Some(body)).await
+        self.data(path, &self.request(path, Some(body)).await?)
     }
 
-    async fn request<T: DeserializeOwned + Send>(
+    /// Checks that the token may post to `path`, if the server discloses its capabilities.
+    ///
+    /// # Errors
+    /// If it may not, or the request fails.
+    pub async fn check_update_permission(&self, path: &str) -> Result<(), KeyServiceError> {
+        let body = json!({ "paths": [path] });
+        let response = self.inquire("sys/capabilities-self", Some(&body)).await?;
+        let response = response.unwrap_or_default();
+        let capabilities = response["data"]["capabilities"].as_array();
+        if capabilities.is_none_or(|all| all.iter().any(|one| one == "update" || one == "root")) {
+            return Ok(());
+        }
+        let detail = format!("the token lacks `update` on {path}");
+        Err(self.error(ErrorKind::PermissionDenied, detail))
+    }
+
+    /// Sends a request that the use of a key does not depend on, and returns the whole response. The inner error means
+    /// that the server declined it, although the server is available and the credentials are valid.
+    async fn inquire(
         &self,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<T, KeyServiceError> {
-        let (token, is_cached) = self.token().await?;
-        let mut response = self.send(path, body, Some(&token)).await?;
-        // The token may have been revoked or exhausted, or may predate a change to the role's policies.
-        if is_cached && response.status() == StatusCode::FORBIDDEN {
-            self.session.lock().await.token = None;
-            let (token, _) = self.token().await?;
-            response = self.send(path, body, Some(&token)).await?;
+    ) -> Result<Result<Value, ErrorKind>, KeyServiceError> {
+        let response = self.request(path, body).await?;
+        match parse_response(&self.name, path, response.status(), response.body()) {
+            Err(error)
+                if matches!(
+                    error.kind,
+                    ErrorKind::Unavailable | ErrorKind::WrongCredentials
+                ) =>
+            {
+                Err(error)
+            }
+            parsed => Ok(parsed.map_err(|error| error.kind)),
         }
+    }
+
+    fn data<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        response: &Response<Bytes>,
+    ) -> Result<T, KeyServiceError> {
         let Data { data } = parse_response(&self.name, path, response.status(), response.body())?;
-        self.renew_fixed_token(&token).await;
         Ok(data)
+    }
+
+    async fn request(
+        &self,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Response<Bytes>, KeyServiceError> {
+        let (token, is_cached) = self.token().await?;
+        let response = self.send(path, body, Some(&token)).await?;
+        if !is_cached || response.status() != StatusCode::FORBIDDEN {
+            return Ok(response);
+        }
+        // The token may have been revoked or exhausted, or may predate a change to the role's policies.
+        self.session.lock().await.discard_token();
+        let (token, _) = self.token().await?;
+        self.send(path, body, Some(&token)).await
     }
 
     /// Returns a token, and whether it is from an earlier login.
     async fn token(&self) -> Result<(HeaderValue, bool), KeyServiceError> {
-        let login = match &self.connection.credentials {
-            Credentials::Token(token) => return Ok((self.header(token)?, false)),
-            Credentials::TokenFile(path) => return Ok((self.header(&self.secret(path)?)?, false)),
-            Credentials::Login(login) => login,
-        };
-        // Hold the lock during login, so that concurrent requests share a single login.
-        let mut session = self.session.lock().await;
-        let now = self.host.clock.now();
-        if let Some((token, _)) = session.token.as_ref().filter(|(_, until)| now < *until) {
-            return Ok((token.clone(), true));
+        match &self.connection.credentials {
+            Credentials::Token(token) => Ok((self.header(token)?, false)),
+            Credentials::TokenFile(path) => Ok((self.header(&self.secret(path)?)?, false)),
+            Credentials::Login(login) => self.session_token(login).await,
         }
-        let lease = self.log_in(login, &mut session).await?;
-        let token = self.header(&Zeroizing::new(lease.client_token))?;
-        let until = now.saturating_add(Duration::from_secs(lease.lease_duration / 2));
-        session.token = Some((token.clone(), until));
-        Ok((token, false))
-    }
-
-    async fn log_in(&self, login: &Login, session: &mut Session) -> Result<Lease, KeyServiceError> {
-        let ((role_field, role), (secret_field, file)) = (&login.role, &login.secret);
-        let (secret, now) = (self.secret(file)?, self.host.clock.now());
-        if let Some(rejected) = &session.rejected
-            && rejected.secret == secret
-            && now.since(rejected.at) < REJECTED_SECRET_PAUSE
-        {
-            return Err(rejected.error.clone());
-        }
-        let body = json!({ *role_field: role, *secret_field: secret.as_str() });
-        let response = self.send(&login.path, Some(&body), None).await?;
-        let status = response.status();
-        let mut error = match parse_response(&self.name, &login.path, status, response.body()) {
-            Ok(LoginResponse { auth }) => return Ok(auth),
-            Err(error) => error,
-        };
-        if matches!(status, StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN) {
-            error.kind = ErrorKind::WrongCredentials;
-        }
-        // A locked role returns 403 even for the correct secret, so only 400 indicates an invalid secret.
-        if login.has_lockout && status == StatusCode::BAD_REQUEST {
-            session.rejected = Some(RejectedSecret {
-                secret,
-                at: now,
-                error: error.clone(),
-            });
-        } else if login.has_lockout && status == StatusCode::FORBIDDEN {
-            error.detail += " (the mount may be wrong, or the role locked after failed logins)";
-        }
-        Err(error)
-    }
-
-    /// Keeps a periodic token alive. Many tokens cannot be renewed, so a failure is not an error.
-    async fn renew_fixed_token(&self, token: &HeaderValue) {
-        if matches!(self.connection.credentials, Credentials::Login(_)) {
-            return;
-        }
-        let now = self.host.clock.now();
-        {
-            let renewed_at = &mut self.session.lock().await.renewed_at;
-            if renewed_at.is_some_and(|at| now.since(at) < RENEWAL_INTERVAL) {
-                return;
-            }
-            *renewed_at = Some(now);
-        }
-        let body = json!({});
-        let _ = self
-            .send("auth/token/renew-self", Some(&body), Some(token))
-            .await;
     }
 
     fn secret(&self, path: &Path) -> Result<Zeroizing<String>, KeyServiceError> {
@@ -260,6 +217,7 @@ impl VaultClient {
             address: self.connection.address.clone(),
             namespace: self.connection.namespace.clone(),
             roots: self.roots()?,
+            client_certificate: self.client_certificate()?,
         };
         let response = api.send(path, body, token, Retries::NONE).await;
         response.map_err(|error| {
@@ -272,6 +230,15 @@ impl VaultClient {
                 WebError::Http(HttpError::TooLong { .. }) => {
                     self.error(ErrorKind::InvalidResponse, detail)
                 }
+                _ if is_certificate_alert(&detail) => {
+                    let detail = format!("the server requires a client certificate that it trusts (check `client_cert_file`): {detail}");
+                    self.error(ErrorKind::WrongCredentials, detail)
+                }
+                // The alert is lost if the server closes the connection before the request is written.
+                WebError::Http(HttpError::ConnectionBroken { .. }) if api.address.is_https() => {
+                    let detail = format!("{detail} (if it requires mutual TLS, check `client_cert_file`)");
+                    self.error(ErrorKind::Unavailable, detail)
+                }
                 // Standbys redirect to each other during an election.
                 WebError::TooManyRedirects { .. } => self.error(ErrorKind::Unavailable, detail),
                 _ if error.is_temporary() => self.error(ErrorKind::Unavailable, detail),
@@ -281,6 +248,23 @@ impl VaultClient {
                 }
             }
         })
+    }
+
+    fn client_certificate(&self) -> Result<Option<ClientCertificate>, KeyServiceError> {
+        let Some((chain_file, key_file)) = &self.connection.client_files else {
+            return Ok(None);
+        };
+        let unusable = |detail: String| self.error(ErrorKind::WrongCredentials, detail);
+        let certificate = ClientCertificate::read(&*self.host.disk, chain_file, key_file);
+        let certificate = certificate.map_err(unusable)?;
+        let validity = certificate.chain().next().and_then(certificate_validity);
+        if let Some((_, end)) = validity.filter(|(_, end)| *end < self.host.clock.now()) {
+            let file = chain_file.display();
+            return Err(unusable(format!(
+                "the certificate in {file} expired at {end}"
+            )));
+        }
+        Ok(Some(certificate))
     }
 
     fn roots(&self) -> Result<Option<Vec<CertificateDer<'static>>>, KeyServiceError> {
@@ -300,4 +284,11 @@ impl VaultClient {
             }
         }
     }
+}
+
+/// In TLS 1.3, a server rejects a client certificate after the handshake, which the HTTP client reports as a broken
+/// connection.
+fn is_certificate_alert(error: &str) -> bool {
+    let alert = error.split_once("received fatal alert: ");
+    alert.is_some_and(|(_, name)| name.contains("Certificate") || name.contains("UnknownCA"))
 }

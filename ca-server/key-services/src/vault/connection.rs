@@ -19,12 +19,18 @@ pub struct ConnectionConfig {
     pub namespace: Option<String>,
     /// PEM file that replaces the system's roots. Defaults to `VAULT_CACERT` or `BAO_CACERT`.
     pub ca_file: Option<PathBuf>,
+    /// PEM file with a client certificate and its intermediates. Defaults to `VAULT_CLIENT_CERT` or `BAO_CLIENT_CERT`.
+    pub client_cert_file: Option<PathBuf>,
+    /// PEM file with its key. Defaults to `VAULT_CLIENT_KEY` or `BAO_CLIENT_KEY`.
+    pub client_key_file: Option<PathBuf>,
     /// Path of a token file. If no credentials are configured, `VAULT_TOKEN` or `BAO_TOKEN` is used.
     pub token_file: Option<PathBuf>,
     /// Log in with AppRole.
     pub approle: Option<AppRoleConfig>,
     /// Log in with a Kubernetes service account.
     pub kubernetes: Option<KubernetesLoginConfig>,
+    /// Log in with the client certificate.
+    pub cert: Option<CertLoginConfig>,
 }
 
 /// An AppRole login.
@@ -45,27 +51,42 @@ pub struct KubernetesLoginConfig {
     mount: Option<String>,
 }
 
+/// A login with the client certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CertLoginConfig {
+    /// By default, the server selects a role that matches the certificate.
+    role: Option<String>,
+    mount: Option<String>,
+}
+
 pub(super) enum Credentials {
     Token(Zeroizing<String>),
     TokenFile(PathBuf),
     Login(Login),
 }
 
-/// A login method that obtains a token using a role and a secret read from a file.
+/// A login that obtains a token.
 pub(super) struct Login {
-    pub path: String,
-    /// The name of the role's field, and the role.
-    pub role: (&'static str, String),
-    /// The name of the secret's field, and its file.
-    pub secret: (&'static str, PathBuf),
-    /// Whether the server locks out the role after several failed login attempts.
-    pub has_lockout: bool,
+    /// The auth method's path, including `auth/`.
+    pub mount: String,
+    pub role: String,
+    pub method: LoginMethod,
+}
+
+/// An auth method, and the file with its secret.
+pub(super) enum LoginMethod {
+    AppRole(PathBuf),
+    Kubernetes(PathBuf),
+    Certificate,
 }
 
 pub(super) struct Connection {
     pub address: WebAddress,
     pub namespace: Option<HeaderValue>,
     pub ca_file: Option<PathBuf>,
+    /// The client certificate and its key.
+    pub client_files: Option<(PathBuf, PathBuf)>,
     pub credentials: Credentials,
 }
 
@@ -84,7 +105,20 @@ impl ConnectionConfig {
             .map(|namespace| checked_path("namespace", &namespace))
             .transpose()?
             .and_then(|namespace| namespace.parse().ok());
+        let is_required = self.cert.is_some() || self.client_cert_file.is_some();
+        let client_files = match (
+            setting(self.client_cert_file, environment, "CLIENT_CERT")?,
+            setting(self.client_key_file, environment, "CLIENT_KEY")?,
+        ) {
+            _ if is_required && !parsed.is_https() => {
+                return Err("a client certificate requires an https:// address".to_owned());
+            }
+            (Some(chain), Some(key)) => parsed.is_https().then_some((chain, key)),
+            (None, None) if !is_required => None,
+            _ => return Err("set both `client_cert_file` and `client_key_file`".to_owned()),
+        };
         Ok(Connection {
+            client_files,
             address: parsed,
             namespace,
             ca_file: setting(self.ca_file, environment, "CACERT")?,
@@ -93,35 +127,44 @@ impl ConnectionConfig {
     }
 
     fn credentials(&self, environment: &Environment) -> Result<Credentials, String> {
-        let login_path = |setting, mount: &Option<String>, default| {
+        let mount_path = |setting, mount: &Option<String>, default| {
             let mount = checked_path(setting, mount.as_deref().unwrap_or(default))?;
             let mount = mount.strip_prefix("auth/").unwrap_or(&mount);
-            Ok::<_, String>(format!("auth/{mount}/login"))
+            Ok::<_, String>(format!("auth/{mount}"))
         };
-        match (&self.token_file, &self.approle, &self.kubernetes) {
-            (Some(path), None, None) => Ok(Credentials::TokenFile(path.clone())),
-            (None, Some(approle), None) => Ok(Credentials::Login(Login {
-                path: login_path("approle.mount", &approle.mount, "approle")?,
-                role: ("role_id", approle.role_id.clone()),
-                secret: ("secret_id", approle.secret_id_file.clone()),
-                has_lockout: true,
+        match (
+            &self.token_file,
+            &self.approle,
+            &self.kubernetes,
+            &self.cert,
+        ) {
+            (Some(path), None, None, None) => Ok(Credentials::TokenFile(path.clone())),
+            (None, Some(approle), None, None) => Ok(Credentials::Login(Login {
+                mount: mount_path("approle.mount", &approle.mount, "approle")?,
+                role: approle.role_id.clone(),
+                method: LoginMethod::AppRole(approle.secret_id_file.clone()),
             })),
-            (None, None, Some(kubernetes)) => {
+            (None, None, Some(kubernetes), None) => {
                 let file = kubernetes.token_file.clone();
+                let file = file.unwrap_or_else(|| SERVICE_ACCOUNT_TOKEN.into());
                 Ok(Credentials::Login(Login {
-                    path: login_path("kubernetes.mount", &kubernetes.mount, "kubernetes")?,
-                    role: ("role", kubernetes.role.clone()),
-                    secret: ("jwt", file.unwrap_or_else(|| SERVICE_ACCOUNT_TOKEN.into())),
-                    has_lockout: false,
+                    mount: mount_path("kubernetes.mount", &kubernetes.mount, "kubernetes")?,
+                    role: kubernetes.role.clone(),
+                    method: LoginMethod::Kubernetes(file),
                 }))
             }
-            (None, None, None) => {
+            (None, None, None, Some(cert)) => Ok(Credentials::Login(Login {
+                mount: mount_path("cert.mount", &cert.mount, "cert")?,
+                role: cert.role.clone().unwrap_or_default(),
+                method: LoginMethod::Certificate,
+            })),
+            (None, None, None, None) => {
                 let token: String = setting(None, environment, "TOKEN")?.ok_or(
-                    "set `token_file`, `approle` or `kubernetes`, or the variable VAULT_TOKEN or BAO_TOKEN",
+                    "set `token_file`, `approle`, `kubernetes` or `cert`, or the variable VAULT_TOKEN or BAO_TOKEN",
                 )?;
                 Ok(Credentials::Token(Zeroizing::new(token)))
             }
-            _ => Err("set only one of `token_file`, `approle` and `kubernetes`".to_owned()),
+            _ => Err("set only one of `token_file`, `approle`, `kubernetes` and `cert`".to_owned()),
         }
     }
 }

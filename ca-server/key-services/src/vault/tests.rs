@@ -27,7 +27,7 @@ struct Site {
     vault: FakeVault,
     kek: FakeKey,
     server: FakeServer,
-    /// The path, namespace and body of each login and renewal.
+    /// The path, namespace and body of each login.
     logins: Arc<Mutex<Vec<Value>>>,
 }
 
@@ -164,8 +164,6 @@ async fn a_token_file_is_reread_however_it_was_saved() {
         site.write_secret(content);
         assert_eq!(failure(&key).await, outcome, "{content:?}");
     }
-    let renewal = json!(["/v1/auth/token/renew-self", null, {}]);
-    assert_eq!(site.logins(), [renewal]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -196,6 +194,33 @@ async fn a_rejected_approle_secret_is_sent_once_an_hour_and_a_new_one_at_once() 
     assert_eq!(site.logins().len(), 2);
     site.write_secret(b"right");
     assert_eq!(failure(&key).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operators_retry_sends_one_login_during_the_pause() {
+    let site = Site::start().await;
+    let key = site.open_with_approle();
+    site.write_secret(b"wrong");
+    for logins in [1, 2] {
+        let error = key.keep_alive().await.unwrap_err();
+        assert!(error.detail.contains("ID: 2027-01-15T09:00:00Z"), "{error}");
+        assert_eq!(failure(&key).await, Some(ErrorKind::WrongCredentials));
+        assert_eq!(site.logins().len(), logins);
+        key.allow_retry().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_that_outlives_its_secret_is_reported_and_stays_in_use() {
+    let site = Site::start().await;
+    let key = site.open_with_approle();
+    key.keep_alive().await.unwrap();
+    site.write_secret(b"wrong");
+    let error = key.keep_alive().await.unwrap_err();
+    assert_eq!(
+        (error.kind, failure(&key).await),
+        (ErrorKind::WrongCredentials, None)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -250,6 +275,15 @@ async fn unusable_settings_are_rejected_without_a_request() {
         (json!({ "address": "https://a/?b" }), "query"),
         (json!({ "token_file": null }), "VAULT_TOKEN"),
         (json!({ "kubernetes": { "role": "ca" } }), "only one"),
+        (json!({ "token_file": null, "cert": {} }), "https://"),
+        (
+            json!({ "address": "https://a", "token_file": null, "cert": {} }),
+            "`client_cert_file`",
+        ),
+        (
+            json!({ "address": "https://a", "client_cert_file": "/a" }),
+            "`client_key_file`",
+        ),
         (json!({ "key": "transit/kek" }), "`mount`"),
         (json!({ "key": "" }), "`key`"),
         (json!({ "mount": "../sys" }), "`mount`"),

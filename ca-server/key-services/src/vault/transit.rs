@@ -14,10 +14,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::{AppRoleConfig, ConnectionConfig, KubernetesLoginConfig, VaultClient, checked_path};
+use super::{
+    AppRoleConfig, CertLoginConfig, ConnectionConfig, KubernetesLoginConfig, VaultClient,
+    checked_path,
+};
 use crate::key::ml_dsa_65_spki;
 use crate::{
-    ErrorKind, KeyContext, KeyService, KeyServiceError, PublicKey, SignatureAlgorithm, Wrapped,
+    CredentialLifetime, ErrorKind, KeyContext, KeyService, KeyServiceError, PublicKey,
+    SignatureAlgorithm, Wrapped,
 };
 
 /// The settings of a transit key. See [`ConnectionConfig`] for the connection settings.
@@ -27,9 +31,12 @@ pub struct TransitConfig {
     address: Option<String>,
     namespace: Option<String>,
     ca_file: Option<PathBuf>,
+    client_cert_file: Option<PathBuf>,
+    client_key_file: Option<PathBuf>,
     token_file: Option<PathBuf>,
     approle: Option<AppRoleConfig>,
     kubernetes: Option<KubernetesLoginConfig>,
+    cert: Option<CertLoginConfig>,
     mount: Option<String>,
     key: String,
     key_version: Option<NonZeroU32>,
@@ -53,9 +60,12 @@ impl TransitConfig {
             address: self.address.clone(),
             namespace: self.namespace.clone(),
             ca_file: self.ca_file.clone(),
+            client_cert_file: self.client_cert_file.clone(),
+            client_key_file: self.client_key_file.clone(),
             token_file: self.token_file.clone(),
             approle: self.approle.clone(),
             kubernetes: self.kubernetes.clone(),
+            cert: self.cert.clone(),
         };
         let subject = format!("Vault key {mount}/{key}");
         Ok(TransitKey {
@@ -184,6 +194,20 @@ impl TransitKey {
 impl KeyService for TransitKey {
     fn name(&self) -> String {
         self.client.name().to_owned()
+    }
+
+    async fn keep_alive(&self) -> Result<CredentialLifetime, KeyServiceError> {
+        self.client.keep_alive().await
+    }
+
+    async fn allow_retry(&self) {
+        self.client.allow_retry().await;
+    }
+
+    async fn check_sign_permission(&self) -> Result<(), KeyServiceError> {
+        self.client
+            .check_update_permission(&self.path("sign"))
+            .await
     }
 
     async fn wrap(

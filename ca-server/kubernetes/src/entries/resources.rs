@@ -331,6 +331,7 @@ impl EntryProperties {
             jwt_svid_include_jti: false,
             key_type: self.key_type,
             require_post_quantum: self.require_post_quantum,
+            owner: String::new(),
         }
     }
 }

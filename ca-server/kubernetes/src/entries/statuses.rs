@@ -25,7 +25,8 @@ pub struct ResourceStatuses(BTreeMap<String, WrittenStatus>);
 struct WrittenStatus {
     /// `None` if the status belongs to another controller.
     status: Option<Value>,
-    problem: Option<String>,
+    /// The reason and message of the event.
+    problem: Option<(&'static str, String)>,
 }
 
 /// The outcomes of one resource, summed over all owners.
@@ -36,18 +37,31 @@ struct ResourceCounts<'a> {
     failed: usize,
     refused: usize,
     problem: Option<&'a str>,
+    unusable_name: Option<&'a str>,
 }
 
 impl<'a> ResourceCounts<'a> {
     fn add(&mut self, outcome: &'a EntryOutcome) {
         let (count, problem) = match outcome {
             EntryOutcome::Desired => (&mut self.wanted, None),
+            EntryOutcome::UnusableName(problem) => {
+                self.unusable_name.get_or_insert(problem.as_str());
+                (&mut self.wanted, None)
+            }
             EntryOutcome::MaskedByOtherResource => (&mut self.masked, None),
             EntryOutcome::Failed(problem) => (&mut self.failed, Some(problem)),
             EntryOutcome::Refused(problem) => (&mut self.refused, Some(problem)),
         };
         *count += 1;
         self.problem = self.problem.or(problem.map(String::as_str));
+    }
+
+    /// A missing entry takes precedence over an unusable name.
+    fn event(&self, invalid_spec: Option<&str>) -> Option<(&'static str, String)> {
+        match invalid_spec.or(self.problem) {
+            Some(problem) => Some(("NoRegistrationEntry", problem.to_owned())),
+            None => Some(("UnusableDNSName", self.unusable_name?.to_owned())),
+        }
     }
 }
 
@@ -95,7 +109,7 @@ impl ResourceStatuses {
                 "entryFailures": counts.refused,
             }});
             let problem = resource.rule.as_ref().err().map(String::as_str);
-            let problem = problem.or(counts.problem).map(str::to_owned);
+            let problem = counts.event(problem);
             let status = (!resource.has_foreign_status).then_some(status);
             let next = WrittenStatus { status, problem };
             self.write_one(api, host, &SPIFFE_ID, &resource.metadata, next)
@@ -108,7 +122,7 @@ impl ResourceStatuses {
                 "masked": counts.masked > 0,
                 "set": counts.wanted > 0,
             });
-            let problem = counts.problem.map(str::to_owned);
+            let problem = counts.event(None);
             let status = (!resource.has_foreign_status).then_some(status);
             let next = WrittenStatus { status, problem };
             self.write_one(api, host, &STATIC_ENTRY, &resource.metadata, next)
@@ -144,7 +158,7 @@ impl ResourceStatuses {
                 return;
             }
         }
-        if let Some(problem) = next
+        if let Some((reason, problem)) = next
             .problem
             .as_ref()
             .filter(|_| told.problem != next.problem)
@@ -154,7 +168,7 @@ impl ResourceStatuses {
                 kind,
                 metadata,
             };
-            record_warning(api, &subject, "NoRegistrationEntry", problem, host).await;
+            record_warning(api, &subject, reason, problem, host).await;
         }
         *told = next;
     }

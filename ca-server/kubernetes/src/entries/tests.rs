@@ -260,6 +260,21 @@ async fn an_endpoint_slice_reaches_neither_pods_nor_names_of_other_namespaces() 
     assert_eq!(consensus.read(names)[0], "web");
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_unusable_dns_name_is_reported_and_the_pod_keeps_its_entry() {
+    let cluster = cluster(RawEntrySettings::default()).await;
+    let spec =
+        json!({"spiffeIDTemplate": "spiffe://example.org/x", "dnsNameTemplates": ["10.0.0.1"]});
+    cluster
+        .objects
+        .put(&format!("{IDS}/address"), spiffe_id(spec));
+    let message = cluster.objects.wait_for("/api/v1/events", |event| {
+        (event["reason"] == "UnusableDNSName").then(|| event["message"].to_string())
+    });
+    assert!(message.await.contains("10.0.0.1"));
+    assert_eq!(entries(&cluster, 1).await.len(), 1);
+}
+
 fn static_entry(name: &str, path: &str, parent: &str) -> Value {
     json!({"metadata": {"uid": name}, "spec": {
         "spiffeID": format!("spiffe://example.org{path}"),

@@ -60,6 +60,8 @@ impl ViewChange {
 pub enum EntryOutcome {
     /// An entry should exist.
     Desired,
+    /// An entry should exist, but one of its DNS names does not work.
+    UnusableName(String),
     /// Another resource produces the same entry.
     MaskedByOtherResource,
     /// The entry could not be rendered.

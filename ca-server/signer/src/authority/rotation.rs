@@ -161,7 +161,12 @@ impl AuthorityRotation {
         actor: Actor,
     ) -> BoxFuture<'_, Result<String, RotationError>> {
         Box::pin(async move {
+            if kind == AuthorityKind::X509 {
+                self.0.upstream.allow_retry().await;
+            }
             let id = self.0.prepare(kind, false, actor).await?;
+            // Clears the report of an earlier failure.
+            self.0.upstream_waker.wake();
             self.run_now();
             Ok(id)
         })

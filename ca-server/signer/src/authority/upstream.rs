@@ -34,6 +34,7 @@ use mintmark_identity::svid::x509::{
 };
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{DurationText, Validity};
+use mintmark_key_services::CredentialLifetime;
 use mintmark_proto::mintmark::state::v1::Authority;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -71,8 +72,16 @@ pub trait UpstreamAuthority: Send + Sync + Debug {
     /// prepares a new authority when they change.
     fn pinned(&self) -> Result<Pinned, UpstreamError>;
 
-    /// Checks the credentials and the issuer for `doctor`, without signing anything.
+    /// Checks the credentials and the issuer, without signing anything.
     async fn check(&self) -> Result<(), UpstreamError>;
+
+    /// Renews credentials that expire when they are not used, and reports how long they last.
+    async fn keep_alive(&self) -> Result<CredentialLifetime, UpstreamError> {
+        Ok(CredentialLifetime::default())
+    }
+
+    /// Ends the pause after a rejected login, at an operator's request.
+    async fn allow_retry(&self) {}
 
     /// Makes one attempt to sign an intermediate certificate. The caller validates the result, retries, and may cancel
     /// the call at any point.
@@ -104,6 +113,12 @@ pub enum UpstreamSetting {
 }
 
 impl UpstreamSetting {
+    pub(super) async fn allow_retry(&self) {
+        if let Self::Authority(upstream) = self {
+            upstream.allow_retry().await;
+        }
+    }
+
     /// Returns true if this server is configured with a different issuer from the one that signed `authority`.
     pub(super) fn would_replace(&self, authority: &Authority) -> bool {
         let chain = &authority.upstream_chain;
@@ -126,7 +141,7 @@ pub(super) struct ValidChain {
 }
 
 /// Runs a call to `upstream`, and returns an error if it exceeds the upstream's timeout.
-async fn with_timeout<T>(
+pub(crate) async fn with_timeout<T>(
     upstream: &dyn UpstreamAuthority,
     call: impl Future<Output = Result<T, UpstreamError>>,
 ) -> Result<T, UpstreamError> {

@@ -19,7 +19,7 @@ pub(crate) const COMPROMISE: Body = Body::RemoveServer(RemoveServer {
     compromised: true,
 });
 
-fn rotate(deadline_seconds: u64) -> Body {
+pub(crate) fn rotate(deadline_seconds: u64) -> Body {
     Body::ReplaceAuthorities(ReplaceAuthorities {
         kinds: vec![AuthorityKind::X509.into()],
         keep_old: false,

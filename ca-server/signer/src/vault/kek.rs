@@ -8,7 +8,9 @@
 //! sealed key pair are updated in one atomic write.
 
 mod copies;
+pub(super) mod lifetime;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +21,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mintmark_identity::entropy::{Entropy, draw_bytes};
 use mintmark_identity::secret::SecretBytes;
-use mintmark_key_services::KeyServiceError;
+use mintmark_key_services::{KeyConfig, KeyServiceError};
 use mintmark_runtime::disk::Disk;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -47,6 +49,33 @@ pub struct KekSettings {
     pub local: KekSource,
     /// If any key services are configured, a new vault uses them instead of the local source.
     pub services: KekServices,
+    /// The configuration of `services`.
+    pub tables: BTreeMap<String, KeyConfig>,
+    /// The value of `$CREDENTIALS_DIRECTORY`.
+    pub credentials_dir: Option<PathBuf>,
+}
+
+impl KekSettings {
+    /// Takes over the clients of unchanged tables, because repeated logins can exhaust or lock a credential.
+    pub(super) fn reuse_clients(&mut self, earlier: &Self) {
+        for (name, table) in &self.tables {
+            if earlier.tables.get(name) == Some(table)
+                && let Some(client) = earlier.services.get(name)
+            {
+                self.services.insert(name.clone(), client.clone());
+            }
+        }
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn new(local: KekSource, services: KekServices) -> Self {
+        Self {
+            local,
+            services,
+            tables: BTreeMap::new(),
+            credentials_dir: None,
+        }
+    }
 }
 
 /// The local source of the key-encryption key.
@@ -176,7 +205,44 @@ impl KekMaterial {
     }
 }
 
+impl fmt::Display for KekSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.path() {
+            Some(path) => write!(f, "{}", path.display()),
+            None => f.write_str("the passphrase in `kek.passphrase_env`"),
+        }
+    }
+}
+
 impl KekSource {
+    fn path(&self) -> Option<&Path> {
+        match self {
+            Self::File(path)
+            | Self::SystemdCredential(path)
+            | Self::InMemory {
+                source_path: path, ..
+            }
+            | Self::Passphrase {
+                source: PassphraseSource::File(path) | PassphraseSource::SystemdCredential(path),
+                ..
+            } => Some(path),
+            Self::Passphrase { .. } => None,
+        }
+    }
+
+    /// Returns the name of the systemd credential, if the secret is one.
+    #[must_use]
+    pub fn credential_name(&self) -> Option<&str> {
+        match self {
+            Self::SystemdCredential(path)
+            | Self::Passphrase {
+                source: PassphraseSource::SystemdCredential(path),
+                ..
+            } => path.file_name()?.to_str(),
+            _ => None,
+        }
+    }
+
     /// Reads the secret. Returns `None` if it is missing, which leaves the server sealed.
     fn load(&self, disk: &dyn Disk) -> Result<Option<KekMaterial>, KekError> {
         let (secret, passphrase) = match self {
@@ -202,7 +268,7 @@ impl KekSource {
         Ok(secret.map(|secret| KekMaterial { secret, passphrase }))
     }
 
-    /// Generates the configured key file if it does not exist. Called only when the server's keys are first created.
+    /// Generates the configured key file if it does not exist.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -223,11 +289,14 @@ impl KekSource {
         }
         let mut text = Zeroizing::new(hex::encode(SealKey::generate(entropy).expose()));
         text.push('\n');
-        disk.write_atomic(path, text.as_bytes(), 0o600)
-            .map_err(|source| KekError::Write {
+        // Servers that share the path migrate at the same moment, and must not overwrite each other's key.
+        match disk.create_atomic(path, text.as_bytes(), 0o600) {
+            Err(source) if source.kind() != io::ErrorKind::AlreadyExists => Err(KekError::Write {
                 path: path.clone(),
                 source,
-            })
+            }),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -321,6 +390,13 @@ struct SealedFile {
     copies: Vec<KekCopy>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     migration_at_ms: Option<i64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    staged_in: Option<String>,
+}
+
+/// Returns the path of the staged vault file, whose key no restart has proved yet.
+pub(super) fn staged_file(vault_file: &Path) -> PathBuf {
+    vault_file.with_added_extension("staged")
 }
 
 /// Checks the KEK against a server's vault file. Succeeds if either the KEK or the file is missing.
@@ -329,6 +405,7 @@ struct SealedFile {
 /// [`KekError::WrongKey`] if the KEK does not decrypt the file, or another error if either cannot be used.
 pub fn check_kek(disk: &dyn Disk, vault_file: &Path, source: &KekSource) -> Result<(), KekError> {
     match SealedKeyPair::read(disk, vault_file)? {
+        Some(sealed) if sealed.open_staged(disk, source).is_some() => Ok(()),
         Some(sealed) => sealed.open(disk, source).map(drop),
         None => Ok(()),
     }
@@ -343,6 +420,7 @@ pub fn parse_wrapping_services(content: &[u8]) -> Option<Vec<String>> {
 }
 
 /// The vault key pair as stored on disk.
+#[derive(Clone)]
 pub(crate) struct SealedKeyPair {
     path: PathBuf,
     cost: Option<PassphraseCost>,
@@ -355,6 +433,8 @@ pub(crate) struct SealedKeyPair {
     /// The request time of the migration that wrote the copies. The file format for local keys does not store this
     /// field.
     pub migration_at_ms: Option<i64>,
+    /// For a staged file, the pod, container or boot in which a restart proves nothing about its key.
+    pub staged_in: Option<String>,
 }
 
 impl SealedKeyPair {
@@ -391,6 +471,7 @@ impl SealedKeyPair {
             sealed: STANDARD.decode(&file.sealed).map_err(|_| damaged())?,
             copies: file.copies,
             migration_at_ms: file.migration_at_ms,
+            staged_in: file.staged_in,
         })
     }
 
@@ -443,6 +524,7 @@ impl SealedKeyPair {
             sealed: sealed.map_err(|_| KekError::Crypto)?,
             copies: Vec::new(),
             migration_at_ms: None,
+            staged_in: None,
         })
     }
 
@@ -457,6 +539,7 @@ impl SealedKeyPair {
             sealed: STANDARD.encode(&self.sealed),
             copies: self.copies.clone(),
             migration_at_ms: self.migration_at_ms,
+            staged_in: self.staged_in.clone(),
         };
         let text = serde_json::to_vec_pretty(&file).map_err(|_| KekError::Crypto)?;
         disk.write_atomic(&self.path, &text, 0o600)
@@ -489,6 +572,30 @@ impl SealedKeyPair {
         let material = source.load(disk)?;
         let pair = material.map(|material| self.open_with(&material));
         pair.transpose()
+    }
+
+    /// Decrypts the staged successor of this file, if there is one and `source` is its key.
+    pub fn open_staged(&self, disk: &dyn Disk, source: &KekSource) -> Option<VaultKeyPair> {
+        self.read_staged(disk)?.open(disk, source).ok()?
+    }
+
+    /// Ignores a staged file that is damaged, or left over from another vault.
+    pub fn read_staged(&self, disk: &dyn Disk) -> Option<Self> {
+        let staged = Self::read(disk, &staged_file(&self.path)).ok()?;
+        staged.filter(|staged| staged.public == self.public)
+    }
+
+    /// Turns a staged file into the vault file, in memory.
+    pub fn promote(self, vault_file: &Path) -> Self {
+        Self {
+            path: vault_file.to_owned(),
+            staged_in: None,
+            ..self
+        }
+    }
+
+    pub fn has_same_kek(&self, other: &Self) -> bool {
+        self.check == other.check
     }
 
     fn open_with(&self, material: &KekMaterial) -> Result<VaultKeyPair, KekError> {

@@ -1,7 +1,7 @@
 //! Unseals a running server through its key services, checks each copy of the KEK daily, and carries out migrations.
 //!
 //! Each copy is checked on its own schedule, so a slow or failing service does not delay the others. Failures never
-//! stop or reseal the server. A migration takes effect in a single write and changes nothing before that.
+//! stop or reseal the server.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mintmark_consensus::Consensus;
-use mintmark_key_services::{ErrorKind, KeyServiceError, RetrySchedule};
+use mintmark_key_services::{KeyServiceError, RetrySchedule};
 use mintmark_proto::mintmark::cluster::v1::KekCopy;
 use mintmark_proto::mintmark::state::v1::KekMigration;
-use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use tokio::time::{sleep, timeout};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::kek::{KekError, KekSettings, SealedKeyPair};
+use super::kek::KekSettings;
 use super::keyring::Keyring;
 use super::wrap::VaultKeyPair;
 use super::{Protection, Vault, VaultState};
@@ -26,16 +26,18 @@ use super::{Protection, Vault, VaultState};
 const CHECK_INTERVAL: Duration = Duration::from_hours(24);
 /// The state changes constantly under load, so it is read at most this often.
 const STATE_READ_INTERVAL: Duration = Duration::from_millis(250);
+/// A check calls key services or stretches a passphrase, so the next one waits as long as it took, up to this limit.
+const CHECK_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Loads the server's current `kek` settings, or returns an error message.
-type LoadSettings<'a> = &'a (dyn Fn() -> Result<KekSettings, String> + Sync);
+pub(super) type LoadSettings<'a> = &'a (dyn Fn() -> Result<KekSettings, String> + Sync);
 
 /// The handle that can reseal the vault. Only startup code may hold it, because the caller chooses the new keys.
 #[derive(Debug, Clone)]
 pub struct KekKeeper(pub(crate) Arc<Keyring>);
 
 impl KekKeeper {
-    /// Runs until `stop` is cancelled. `load_settings` is called on each migration attempt.
+    /// Runs until `stop` is cancelled. `load_settings` is called on each migration attempt and unseal check.
     pub async fn run(
         self,
         load_settings: impl Fn() -> Result<KekSettings, String> + Sync,
@@ -43,14 +45,31 @@ impl KekKeeper {
         stop: CancellationToken,
     ) {
         let (vault, host) = (&self.0.vault, &self.0.host);
+        let mut checks = Box::pin(self.serve_unseal_checks(&load_settings));
         loop {
+            let services = vault.protection().settings.services.clone();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
+                () = &mut checks => {}
                 () = vault.watch_copies(host, &on_unsealed) => {}
+                () = self.0.keep_kek_credentials(services) => {}
                 // A migration replaces the copies, so restart the loops that check them.
                 () = self.complete_next_migration(&load_settings) => {}
             }
+        }
+    }
+
+    /// Runs an unseal check whenever `mintmark doctor` requests one. Never returns.
+    async fn serve_unseal_checks(&self, load_settings: LoadSettings<'_>) {
+        let health = self.0.consensus.member_health();
+        loop {
+            health.unseal_check_requested().await;
+            let started = Instant::now();
+            let check = self.0.vault.check_unseal(&self.0.host, load_settings);
+            let (check, ()) = tokio::join!(check, self.0.vault.credentials.run_now());
+            health.set_unseal_check(check);
+            sleep(started.elapsed().min(CHECK_PAUSE_MAX)).await;
         }
     }
 
@@ -59,15 +78,29 @@ impl KekKeeper {
         let (vault, host, consensus) = (&self.0.vault, &self.0.host, &self.0.consensus);
         let mut retries = RetrySchedule::default();
         let mut migration = next_migration(consensus, vault.kek_health().migration_at_ms).await;
+        // An operator's request logs in afresh, as a start does. Automatic retries keep its clients.
+        let last_attempt = Mutex::new(None::<KekSettings>);
+        let load_settings = || {
+            let (mut settings, mut last) = (load_settings()?, last_attempt.lock());
+            if let Some(last) = &*last {
+                settings.reuse_clients(last);
+            }
+            Ok(last.insert(settings).clone())
+        };
         loop {
-            let Err(cause) = vault.migrate(host, migration, load_settings).await else {
+            let Err(cause) = vault.migrate(host, migration, &load_settings).await else {
                 return;
             };
             let delay = retries.next_delay(cause, &*host.entropy);
             let later = next_migration(consensus, migration.requested_at_ms);
             if let Ok(later) = timeout(delay, later).await {
                 migration = later;
+                *last_attempt.lock() = None;
                 retries.reset();
+            } else {
+                // A server that is cut off must not retry a migration that has since been cancelled.
+                migration =
+                    next_migration(consensus, migration.requested_at_ms.saturating_sub(1)).await;
             }
         }
     }
@@ -134,81 +167,6 @@ impl Vault {
             sleep(delay).await;
         }
     }
-
-    /// Attempts a migration once and records the result. The error determines the delay before the next attempt.
-    async fn migrate(
-        &self,
-        host: &Host,
-        migration: KekMigration,
-        load_settings: LoadSettings<'_>,
-    ) -> Result<(), ErrorKind> {
-        let pair = self.lock().pair.clone();
-        let resealed = match (pair, load_settings()) {
-            (None, _) => Err((ErrorKind::Unavailable, "the server is sealed".to_owned())),
-            (_, Err(problem)) => Err((ErrorKind::Misconfigured, problem)),
-            (Some(pair), Ok(settings)) => {
-                let resealed = self.reseal(host, &pair, migration, settings).await;
-                resealed.map_err(|error| match &error {
-                    KekError::Service { source, .. } => (source.kind, describe_with_causes(&error)),
-                    _ => (ErrorKind::Misconfigured, describe_with_causes(&error)),
-                })
-            }
-        };
-        let mut state = self.lock();
-        state.health.migration_at_ms = migration.requested_at_ms;
-        match resealed {
-            Ok(protection) => {
-                state.health.migration_error.clear();
-                if let Some(protection) = protection {
-                    let services = protection.sealed.service_names();
-                    tracing::info!(?services, "resealed the vault");
-                    state.protection = Arc::new(protection);
-                    state.reset_copy_health(host.clock.now().unix_millis());
-                }
-                Ok(())
-            }
-            Err((cause, error)) => {
-                if state.health.migration_error != error {
-                    tracing::warn!(error, "cannot migrate the key-encryption key; retrying");
-                }
-                state.health.migration_error = error;
-                Err(cause)
-            }
-        }
-    }
-
-    /// Replaces the sealed file. Returns `None` if the file is already sealed with the requested local key, which is
-    /// the case whenever a server restarts after migrating to that key.
-    async fn reseal(
-        &self,
-        host: &Host,
-        pair: &VaultKeyPair,
-        migration: KekMigration,
-        settings: KekSettings,
-    ) -> Result<Option<Protection>, KekError> {
-        let (disk, entropy, file) = (&*host.disk, &*host.entropy, &*self.file);
-        let sealed = if migration.to_key_services {
-            let sealed = SealedKeyPair::seal_wrapped(file, pair, &settings.services, entropy);
-            let mut sealed = sealed.await?;
-            sealed.migration_at_ms = Some(migration.requested_at_ms);
-            sealed
-        } else {
-            // A write that reported a failure may still have replaced the file, so check both the file on disk and the
-            // in-memory copy.
-            let stored = SealedKeyPair::read(disk, file).ok().flatten();
-            let stored = stored.filter(|_| !self.protection().sealed.is_wrapped());
-            if stored
-                .is_some_and(|stored| matches!(stored.open(disk, &settings.local), Ok(Some(_))))
-            {
-                return Ok(None);
-            }
-            settings.local.create_if_absent(disk, entropy)?;
-            SealedKeyPair::seal_locally(disk, file, pair, &settings.local, entropy)?
-                .ok_or(KekError::NoLocalKey)?
-        };
-        sealed.write(disk)?;
-        Ok(Some(Protection { sealed, settings }))
-    }
 }
 
 impl VaultState {
@@ -264,5 +222,7 @@ impl VaultState {
     }
 }
 
+#[cfg(test)]
+mod model_tests;
 #[cfg(test)]
 mod tests;

@@ -102,7 +102,7 @@ impl ReplicatedCommand for EvictAgent {
             min_format: FORMAT_FIRST,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::RevokeAccess),
-            review: Review::Exempt,
+            review: Review::Required(self),
             after_restore: AfterRestore::Replayed(&[
                 Withdrawal::AgentEviction,
                 Withdrawal::EntryDeletion,

@@ -25,8 +25,9 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::FORMAT_TOKENLESS_JOINS;
+use crate::core::format::{FORMAT_FUTURE_NODES, FORMAT_TOKENLESS_JOINS};
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::privilege::future_nodes::ReturningNode;
 use crate::governance::privilege::relations::Budget;
 
 /// Maximum length of an instance, with its lookup hint.
@@ -71,6 +72,17 @@ fn check_name(name: &str) -> Decision<()> {
     Err(CommandRefusal::invalid(
         "an instance has the form METHOD:NAME; copy it from the refusal in its agent's log",
     ))
+}
+
+/// Evicting the instance's agent first must not hide what the readmission leads to.
+fn readmitted_node<'a>(
+    body: &'a ReadmitInstance,
+    known: Option<(&'a SpiffeId, &'a AttestedAgent)>,
+) -> ReturningNode<'a> {
+    match known {
+        Some((agent, node)) => node.returning_as(agent),
+        None => ReturningNode::OfMethod(body.instance.split(':').next().unwrap_or_default()),
+    }
 }
 
 impl State {
@@ -130,6 +142,11 @@ impl State {
             return Err(CommandRefusal::instance_not_joined(&body.instance));
         }
         self.append_leaf(context, body.audit_event(context));
+        let known = agents
+            .first()
+            .and_then(|agent| Some((agent, self.nodes.get(agent)?.clone())));
+        let node = readmitted_node(body, known.as_ref().map(|(agent, node)| (*agent, node)));
+        self.void_requests_with_new_nodes(context, Some(node));
         for agent in agents {
             self.remove_agent(context, agent, "readmitted");
         }
@@ -144,6 +161,15 @@ impl State {
         check_name(&body.instance)?;
         let banned = Some(&body.banned_agent_id).filter(|id| !id.is_empty());
         let banned = banned.map(|id| self.parse_agent_id(id)).transpose()?;
+        // Moving the record to this instance would lift the ban on its own.
+        if let Some(agent) = banned.as_ref().filter(|agent| self.has_guarded_ban(agent))
+            && let Some(node) = self.nodes.get(agent)
+            && super::machines::machine_name(agent, &node.record.instance, &node.selectors)
+                .is_some()
+            && instance_name(&node.record.instance) != Some(&body.instance)
+        {
+            return Err(CommandRefusal::banned_on_other_instance(agent));
+        }
         self.record_instance(context, &body.instance);
         let Some(agent) = banned else {
             return Ok(CommandResult::default());
@@ -222,7 +248,10 @@ impl ReviewedCommand for ReadmitInstance {
         let agents = || state.nodes.agents_of_instance(&self.instance);
         let fields = Fields::default().list("evicts", agents().map(|(agent, _)| agent));
         let mut change = created("instance.readmit", &self.instance, fields);
-        if let Some((agent, node)) = agents().next() {
+        if state.format_version() >= FORMAT_FUTURE_NODES {
+            let node = readmitted_node(self, agents().next());
+            change.fields.extend(state.reach_of_returning_node(node));
+        } else if let Some((agent, node)) = agents().next() {
             let reach = state.reach_of_node(agent, &node.selectors, &mut Budget::default());
             change.fields.extend(reach);
         }

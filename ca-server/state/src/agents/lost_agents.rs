@@ -23,14 +23,23 @@ impl State {
         &mut self,
         context: &mut ApplyContext<'_>,
         agent: &SpiffeId,
-        certificate: Option<Selector>,
+        machine: Option<Selector>,
     ) -> Decision<CommandResult> {
         let known = self.nodes.get(agent).cloned();
         let mut node = known.unwrap_or_else(|| unknown_agent(agent, context.now));
-        if let Some(certificate) = certificate {
+        if let Some(machine) = machine {
             // The agent may have re-attested with a newer certificate in the meantime.
-            node.selectors.retain(|one| !is_certificate_selector(one));
-            node.selectors.insert(certificate);
+            if !self.has_guarded_ban(agent) {
+                node.selectors.retain(|one| !self.is_machine_selector(one));
+            }
+            // An existing ban must stay with its machine. It can cover several certificates, but only one node.
+            let has_machine = node
+                .selectors
+                .iter()
+                .any(|one| self.is_machine_selector(one));
+            if !has_machine || is_certificate_selector(&machine) {
+                node.selectors.insert(machine);
+            }
             node.record.selectors = selectors_to_state(&node.selectors);
         }
         self.log_agent_change(agent, Some(&node.selectors));

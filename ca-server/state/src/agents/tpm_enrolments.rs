@@ -2,7 +2,7 @@
 //!
 //! A manufacturer's certificate proves that a TPM is genuine but not who owns it, so every TPM must be enrolled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use mintmark_governance::role::Permission;
@@ -35,22 +35,58 @@ const ENROLMENT_BATCH_MAX: usize = 1_000;
 const NAME_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(crate) struct TpmEnrolments(BTreeMap<[u8; 32], StoredTpmEnrolment>);
+pub(crate) struct TpmEnrolments {
+    by_hash: BTreeMap<[u8; 32], StoredTpmEnrolment>,
+    by_name: BTreeSet<(String, [u8; 32])>,
+}
 
 impl TpmEnrolments {
+    fn insert(&mut self, hash: [u8; 32], stored: StoredTpmEnrolment) {
+        self.by_name.insert((name_of(&stored).to_owned(), hash));
+        self.by_hash.insert(hash, stored);
+    }
+
+    fn remove(&mut self, hash: &[u8; 32]) -> Option<StoredTpmEnrolment> {
+        let stored = self.by_hash.remove(hash)?;
+        self.by_name.remove(&(name_of(&stored).to_owned(), *hash));
+        Some(stored)
+    }
+
+    /// Returns the enrolments whose nodes have all of these selectors.
+    pub(crate) fn matching(&self, selectors: &Selectors) -> Vec<&TpmEnrolment> {
+        // A hash sorts after a name, and has fewer candidates.
+        let hashes: Vec<_> = match selectors.last().and_then(|one| one.value().split_once(':')) {
+            Some(("pub_hash", hash)) => hex::decode(hash).into_iter().collect(),
+            Some(("name", name)) => {
+                let named = (name.to_owned(), [0; 32])..=(name.to_owned(), [u8::MAX; 32]);
+                self.by_name
+                    .range(named)
+                    .map(|(_, hash)| hash.to_vec())
+                    .collect()
+            }
+            _ => Vec::new(),
+        };
+        let found = hashes
+            .iter()
+            .filter_map(|hash| self.by_hash.get(hash.as_slice())?.enrolment.as_ref());
+        found
+            .filter(|one| selectors.is_subset(&selectors_of(one)))
+            .collect()
+    }
+
     pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
         let mut decoded = Self::default();
         for stored in &snapshot.tpm_enrolments {
             let hash = stored.enrolment.as_ref().map(|one| &*one.ek_sha256);
             let hash = hash.and_then(|hash| hash.try_into().ok());
             let hash = hash.ok_or(SnapshotError::InvalidRecord("TPM enrolment"))?;
-            decoded.0.insert(hash, stored.clone());
+            decoded.insert(hash, stored.clone());
         }
         Ok(decoded)
     }
 
     pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
-        snapshot.tpm_enrolments = self.0.values().cloned().collect();
+        snapshot.tpm_enrolments = self.by_hash.values().cloned().collect();
     }
 }
 
@@ -61,6 +97,16 @@ fn subject(ek_sha256: &[u8]) -> String {
 fn selector(key: &str, value: &str) -> Option<Selector> {
     let selector = Selector::new(TPM_METHOD, format!("{key}:{value}"));
     selector.ok().filter(|_| !value.is_empty())
+}
+
+/// Returns the selectors with which the enrolled machine attests.
+pub(super) fn selectors_of(enrolment: &TpmEnrolment) -> Selectors {
+    let hash = hex::encode(&enrolment.ek_sha256);
+    let selectors = [
+        selector("pub_hash", &hash),
+        selector("name", &enrolment.name),
+    ];
+    selectors.into_iter().flatten().collect()
 }
 
 fn name_of(stored: &StoredTpmEnrolment) -> &str {
@@ -81,7 +127,7 @@ impl State {
     /// Returns the enrolment of the endorsement key with this hash.
     #[must_use]
     pub fn tpm_enrolment(&self, ek_sha256: &[u8]) -> Option<&StoredTpmEnrolment> {
-        self.tpm_enrolments.0.get(ek_sha256)
+        self.tpm_enrolments.by_hash.get(ek_sha256)
     }
 
     /// Iterates over the enrolments whose hashes are greater than `after`, ordered by hash.
@@ -90,7 +136,10 @@ impl State {
         after: Option<[u8; 32]>,
     ) -> impl Iterator<Item = &StoredTpmEnrolment> {
         let range = (after.map_or(Unbounded, Excluded), Unbounded);
-        self.tpm_enrolments.0.range(range).map(|(_, stored)| stored)
+        self.tpm_enrolments
+            .by_hash
+            .range(range)
+            .map(|(_, stored)| stored)
     }
 
     /// Returns the ID of the agent that attests with this endorsement key.
@@ -127,7 +176,11 @@ impl State {
         let mut new = BTreeMap::<_, StoredTpmEnrolment>::new();
         for enrolment in &body.enrolments {
             let hash = check_enrolment(enrolment)?;
-            let known = self.tpm_enrolments.0.get(&hash).or_else(|| new.get(&hash));
+            let known = self
+                .tpm_enrolments
+                .by_hash
+                .get(&hash)
+                .or_else(|| new.get(&hash));
             match known.map(name_of) {
                 Some(name) if name == enrolment.name => {}
                 Some(_) => return Err(CommandRefusal::tpm_has_other_name(hex::encode(hash))),
@@ -140,14 +193,15 @@ impl State {
                 }
             }
         }
-        if self.tpm_enrolments.0.len().saturating_add(new.len()) > ENROLMENTS_MAX {
+        if self.tpm_enrolments.by_hash.len().saturating_add(new.len()) > ENROLMENTS_MAX {
             return Err(CommandRefusal::tpm_enrolments_full(ENROLMENTS_MAX));
         }
         for (hash, stored) in new {
-            self.tpm_enrolments.0.insert(hash, stored);
+            self.tpm_enrolments.insert(hash, stored);
             let leaf = leaf_with_subject(context, "tpm.create", subject(&hash));
             self.append_leaf(context, leaf);
         }
+        self.void_requests_with_new_nodes(context, None);
         Ok(CommandResult::default())
     }
 
@@ -157,7 +211,7 @@ impl State {
         body: &DeleteTpmEnrolment,
     ) -> Decision<CommandResult> {
         let hash = parse_sha256("ek_sha256", &body.ek_sha256)?;
-        if self.tpm_enrolments.0.remove(&hash).is_none() {
+        if self.tpm_enrolments.remove(&hash).is_none() {
             return Err(CommandRefusal::no_tpm_enrolment(hex::encode(hash)));
         }
         self.append_leaf(context, body.audit_event(context));
@@ -212,10 +266,8 @@ impl ReviewedCommand for CreateTpmEnrolments {
                 .text("ek_sha256", &hash)
                 .text("name", &one.name);
             let mut change = created("tpm.create", subject(&one.ek_sha256), fields);
-            let selectors = [selector("pub_hash", &hash), selector("name", &one.name)];
-            let selectors: Selectors = selectors.into_iter().flatten().collect();
             if let Some(agent) = state.tpm_agent_id(&one.ek_sha256) {
-                let reach = state.reach_of_node(&agent, &selectors, &mut budget);
+                let reach = state.reach_of_node(&agent, &selectors_of(one), &mut budget);
                 change.fields.extend(reach);
             }
             change

@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::x509pop::is_certificate_selector;
 use mintmark_proto::mintmark::audit::v1::{Attestation, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
     AdoptAgent, BeginEpoch, CommandResult, HoldIssuing, LostBan, NoteBackup, Refusal,
@@ -253,7 +252,7 @@ impl State {
         }
         let parse = |ban: &LostBan| {
             let certificate = ban.certificate_selector.parse::<Selector>().ok();
-            let certificate = certificate.filter(is_certificate_selector);
+            let certificate = certificate.filter(|one| self.is_machine_selector(one));
             if certificate.is_none() && !ban.certificate_selector.is_empty() {
                 return Err(CommandRefusal::invalid(
                     "a ban has a selector that is not a certificate's",

@@ -14,13 +14,14 @@ use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, When};
 use crate::core::event::Event;
-use crate::core::format::FORMAT_KEK_MIGRATION;
+use crate::core::format::{FORMAT_KEK_CANCELLATION, FORMAT_KEK_MIGRATION};
 use crate::core::refusals::Decision;
 
 const ACTION: &str = "cluster.migrate-kek";
 
 const fn subject(command: &MigrateKek) -> &'static str {
     match command.to_key_services {
+        _ if command.cancel => "kek/cancel",
         true => "kek/key-services",
         false => "kek/local",
     }
@@ -31,7 +32,10 @@ impl ReplicatedCommand for MigrateKek {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_KEK_MIGRATION,
+            min_format: match self.cancel {
+                true => FORMAT_KEK_CANCELLATION,
+                false => FORMAT_KEK_MIGRATION,
+            },
             senders: Vec::new(),
             permission: Needs::NoRole,
             review: Review::Required(self),
@@ -74,6 +78,7 @@ impl State {
         self.servers.request_kek_migration(KekMigration {
             to_key_services: body.to_key_services,
             requested_at_ms,
+            cancel: body.cancel,
         });
         let leaf = body.audit_event(context);
         self.append_leaf(context, leaf);

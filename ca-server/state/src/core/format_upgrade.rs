@@ -13,7 +13,9 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3};
+use crate::core::format::{
+    FORMAT_FIRST, FORMAT_GUARDS, FORMAT_MACHINE_BANS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3,
+};
 use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
@@ -53,6 +55,9 @@ impl State {
         }
         if before < FORMAT_GUARDS && body.format >= FORMAT_GUARDS {
             self.bind_delegations_to_entries(context.now);
+        }
+        if before < FORMAT_MACHINE_BANS && body.format >= FORMAT_MACHINE_BANS {
+            self.extend_all_bans(context);
         }
         let subject = format!("format/{}", body.format);
         self.append_leaf(

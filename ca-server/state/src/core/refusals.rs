@@ -488,6 +488,14 @@ refusals! {
          admin to create the entry";
     449 Limit cluster_has_too_many_entries(name)
         "Kubernetes cluster {name} has used its share of the capacity for entries; delete some of its pods or resources";
+    450 Limit cluster_has_too_many_nodes(name, limit)
+        "Kubernetes cluster {name} has reached its limit of {limit} agents. A node can join when another agent's SVID \
+         expires or that agent is deleted; if the cluster has far fewer nodes, check whether it is compromised";
+    // Lifting bans.
+    495 OutOfRole unban_needs_admin(agent)
+        "{agent} is banned, and evicting it would lift the ban; ask an admin to do that, or leave it banned";
+    496 Conflict banned_on_other_instance(agent)
+        "{agent} is already banned on another instance, and stays banned there; ban this instance's agent when it attests";
     // Key types.
     470 Conflict no_post_quantum_authority(id)
         "{id} cannot have key type ml-dsa-65 until an ML-DSA authority is active; run `mintmark cluster settings --pq full`, \

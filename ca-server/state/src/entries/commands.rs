@@ -13,7 +13,7 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::{FORMAT_FIRST, FORMAT_POST_QUANTUM};
+use crate::core::format::{FORMAT_ENTRY_OWNERS, FORMAT_FIRST, FORMAT_POST_QUANTUM};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateEntries {
@@ -110,9 +110,15 @@ fn updated_entries(command: &UpdateEntries) -> impl Iterator<Item = &Entry> {
 }
 
 /// Returns the earliest format that supports all the fields set in these entries.
-pub(crate) fn entries_format<'a>(mut entries: impl Iterator<Item = &'a Entry>) -> u32 {
-    match entries.any(|entry| !entry.key_type.is_empty() || entry.require_post_quantum) {
-        true => FORMAT_POST_QUANTUM,
-        false => FORMAT_FIRST,
-    }
+pub(crate) fn entries_format<'a>(entries: impl Iterator<Item = &'a Entry>) -> u32 {
+    let formats = entries.map(|entry| {
+        if !entry.owner.is_empty() {
+            FORMAT_ENTRY_OWNERS
+        } else if !entry.key_type.is_empty() || entry.require_post_quantum {
+            FORMAT_POST_QUANTUM
+        } else {
+            FORMAT_FIRST
+        }
+    });
+    formats.max().unwrap_or(FORMAT_FIRST)
 }

@@ -6,10 +6,12 @@
 //! grant can be extended. The results depend only on replicated state, so `apply()` may use them.
 //!
 //! `edges` defines the graph, `walk` traverses it, `paths` implements the inverse query, and `guards` makes decisions
-//! based on the results. `before_format_7` preserves the behaviour of older formats.
+//! based on the results. `future_nodes` adds the nodes that have not attested yet. `before_format_7`
+//! preserves the behaviour of older formats.
 
 mod before_format_7;
 mod edges;
+pub(crate) mod future_nodes;
 mod guards;
 mod paths;
 pub(crate) mod relations;
@@ -29,6 +31,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_records::join_token::name_of_token;
 
 pub use self::edges::{Step, Via};
+pub use self::future_nodes::Admission;
 pub(crate) use self::guards::Assigner;
 pub use self::paths::Target;
 pub use self::svid_prefixes::DEFAULT_SVID_PREFIX;

@@ -167,6 +167,9 @@ impl State {
         entry: &RegistrationEntry,
         now: Timestamp,
     ) -> bool {
+        if self.banned_agent_of_node(agent).is_some() {
+            return false;
+        }
         let Some(attested) = self.nodes.get(agent) else {
             return self
                 .entries
@@ -174,9 +177,7 @@ impl State {
         };
         // An attested agent has selectors that the API does not report for its node, such as its service account.
         let known = selectors.union(&attested.selectors).cloned().collect();
-        !attested.record.banned
-            && self
-                .entries
-                .is_entry_under_node(agent, &known, entry, Some(now))
+        self.entries
+            .is_entry_under_node(agent, &known, entry, Some(now))
     }
 }

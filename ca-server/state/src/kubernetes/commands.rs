@@ -18,7 +18,7 @@ use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
 use crate::core::event::Event;
-use crate::core::format::FORMAT_KUBERNETES_CLUSTERS;
+use crate::core::format::{FORMAT_FUTURE_NODES, FORMAT_KUBERNETES_CLUSTERS};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::kubernetes::connected_cluster::{ConnectedCluster, cluster_of_agent};
 
@@ -33,6 +33,16 @@ fn subject(name: &str) -> String {
 
 fn name_of(command: &ConnectKubernetesCluster) -> &str {
     command.cluster.as_ref().map_or("", |one| &one.name)
+}
+
+fn requested_cluster(command: &ConnectKubernetesCluster) -> Option<ConnectedCluster> {
+    ConnectedCluster::new(command.cluster.clone()?, 0).ok()
+}
+
+/// Returns true if the command can only remove access from a connected cluster.
+pub(crate) fn only_narrows(command: &ConnectKubernetesCluster, state: &State) -> bool {
+    let both = requested_cluster(command).zip(state.connected_cluster(name_of(command)));
+    both.is_some_and(|(new, old)| new.is_within(old))
 }
 
 fn active_agents(state: &State, cluster: &str) -> Vec<SpiffeId> {
@@ -61,8 +71,10 @@ impl ReplicatedCommand for ConnectKubernetesCluster {
 
 impl ReviewedCommand for ConnectKubernetesCluster {
     /// Once the cluster is connected, its admin can obtain the assigned identities without further approval.
-    const CRITICAL: When<Self> = When::Always;
-    const GOVERNED_BY_POLICY: When<Self> = When::Always;
+    const CRITICAL: When<Self> = When::If(|body, state| {
+        state.format_version() < FORMAT_FUTURE_NODES || !only_narrows(body, state)
+    });
+    const GOVERNED_BY_POLICY: When<Self> = Self::CRITICAL;
     const ALLOWED_IN_EMERGENCY: When<Self, Timestamp> = When::Never;
 
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
@@ -76,7 +88,15 @@ impl ReviewedCommand for ConnectKubernetesCluster {
         let known = known.filter(|known| !known.is_deleted());
         let before = known.map(|known| cluster_fields(known.spec()));
         let after = self.cluster.as_ref().map(cluster_fields);
-        vec![diff(CONNECT, subject(name_of(self)), before, after)]
+        let mut change = diff(CONNECT, subject(name_of(self)), before, after);
+        if state.format_version() >= FORMAT_FUTURE_NODES
+            && !only_narrows(self, state)
+            && let Some(new) = requested_cluster(self)
+        {
+            let current = known.filter(|known| known.has_connection_of(&new));
+            change.fields.extend(state.reach_of_cluster(&new, current));
+        }
+        vec![change]
     }
 }
 
@@ -119,6 +139,7 @@ impl State {
             self.log_agent_reset(&agent);
             context.emit(Event::AgentChanged(agent));
         }
+        self.void_requests_with_new_nodes(context, None);
         Ok(CommandResult::default())
     }
 

@@ -179,8 +179,41 @@ impl ConnectedCluster {
         prefixes.any(|prefix| prefix.is_empty() || prefix.ends_with('.'))
     }
 
+    /// Returns true if the assignment includes any identity under `prefix`, which ends with a slash.
+    pub(crate) fn allows_any_under(&self, prefix: &str) -> bool {
+        self.spec.identities.iter().any(|scope| {
+            let scope = format!("{}/", scope.trim_end_matches('/'));
+            scope.starts_with(prefix) || prefix.starts_with(&scope)
+        })
+    }
+
+    /// Returns true if both records trust the same agents and resources, and differ at most in their assignments.
+    pub(crate) fn has_connection_of(&self, other: &Self) -> bool {
+        let connection = |one: &Self| Cluster {
+            identities: Vec::new(),
+            dns_suffixes: Vec::new(),
+            federates_with: Vec::new(),
+            ..one.spec.clone()
+        };
+        connection(self) == connection(other)
+    }
+
+    /// Returns true if this record allows nothing that `old` does not.
+    pub(crate) fn is_within(&self, old: &Self) -> bool {
+        let spec = &self.spec;
+        self.has_connection_of(old)
+            && spec.identities.iter().all(|one| old.allows_identities(one))
+            && spec.dns_suffixes.iter().all(|one| old.allows_dns_name(one))
+            && spec
+                .federates_with
+                .iter()
+                .all(|one| old.check_federation(one).is_ok())
+    }
+
+    /// Returns true if the identity is assigned to the cluster.
+    ///
     /// The scope `/` contains the IDs of all agents and of the servers, which are never assigned.
-    fn allows_id(&self, id: &SpiffeId) -> bool {
+    pub fn allows_id(&self, id: &SpiffeId) -> bool {
         !id.is_reserved() && self.identities.iter().any(|scope| scope.contains_id(id))
     }
 

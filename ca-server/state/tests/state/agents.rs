@@ -601,10 +601,8 @@ fn a_banned_certificate_does_not_come_back_under_another_fingerprint() {
     let certificate = mintmark_identity::x509pop::certificate_selector(b"web-1").unwrap();
     let names = [&*certificate.to_string(), "x509pop:subject:cn:web-1"];
     let [first, second] = ["/spire/agent/x509pop/aa", "/spire/agent/x509pop/bb"];
-    for path in [first, second] {
-        let body = cluster.attest(path, &names, "k");
-        cluster.accept(unidentified_actor(), attest(body));
-    }
+    let body = cluster.attest(first, &names, "k");
+    cluster.accept(unidentified_actor(), attest(body));
     cluster.accept(local_actor(), ban(first));
     let again = attest(cluster.attest(second, &names, "k"));
     let refused = cluster.refuse(unidentified_actor(), again.clone(), Refusal::Banned);

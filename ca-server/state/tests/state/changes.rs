@@ -306,6 +306,7 @@ fn governed_commands(cluster: &TestCluster) -> Vec<Body> {
         }),
         Body::MigrateKek(raft::MigrateKek {
             to_key_services: true,
+            cancel: false,
         }),
         Body::ImportAuthority(raft::ImportAuthority {
             chain: [OFFLINE_KEY, OFFLINE_ROOT]

@@ -2,15 +2,18 @@
 //!
 //! An attacker sends a seeded random sequence of commands. After each accepted one, the `oracle`
 //! uses all of the attacker's credentials on a copy of the cluster. The oracle never consults the
-//! privilege model, so it detects gaps in that model.
+//! privilege model, so it detects gaps in that model. `review` uses it to check what approvers and
+//! policies are told.
 
 mod attack;
+pub mod machines;
 mod oracle;
+mod review;
 pub mod world;
 
 use std::collections::BTreeSet;
 
-use mintmark_proto::mintmark::raft::v1::Refusal;
+use mintmark_proto::mintmark::raft::v1::{CommandResult, Refusal};
 use mintmark_state::testing::*;
 use mintmark_state::{Holder, Privilege, State, Target, command_name};
 
@@ -18,7 +21,7 @@ use self::attack::{Attack, Expectation};
 use self::oracle::Loot;
 use self::world::{Attacker, IDS, Variant, World};
 
-const SEEDS: u64 = 45;
+const SEEDS: u64 = 120;
 const COMMANDS_PER_SEED: usize = 70;
 
 /// From this seed on, a quick run stops as soon as it has the coverage that its test demands.
@@ -31,11 +34,18 @@ fn is_allowed(attacker: Attacker, loot: &Loot) -> bool {
     let is_in = |path: &str, scope: &&str| path.starts_with(&format!("{scope}/"));
     match (loot, attacker) {
         (Loot::Identity(_), Attacker::Admin | Attacker::Resource)
-        | (Loot::Secret(_), Attacker::Admin) => true,
+        | (Loot::Secret(..), Attacker::Admin) => true,
+        (Loot::Identity(path), Attacker::Security) => path == "/acme/plain",
         (Loot::Identity(path), _) => world::SCOPES.iter().any(|scope| is_in(path, scope)),
-        (Loot::Secret(scope), Attacker::Tenant) => world::SCOPES.contains(&scope.as_str()),
+        (Loot::Secret(_, scope), Attacker::Tenant) => world::SCOPES.contains(&scope.as_str()),
         _ => false,
     }
+}
+
+fn has_effect(result: &CommandResult) -> bool {
+    let mut items = result.items.iter();
+    result.refusal() == Refusal::Unspecified
+        && (result.items.is_empty() || items.any(|item| item.refusal() == Refusal::Unspecified))
 }
 
 /// Each command in `names` must be accepted at least once: a test in which all are refused would prove nothing.
@@ -63,17 +73,16 @@ fn attack_as(attacker: Attacker, names: &str) {
                 let is_stopped = matches!(refusal, ApprovalNeeded | NotAuthorized | OutOfRole);
                 assert!(is_stopped, "{refusal:?} by {place}");
             }
-            let mut items = result.items.iter();
-            let has_effect = result.refusal() == Refusal::Unspecified
-                && (result.items.is_empty()
-                    || items.any(|item| item.refusal() == Refusal::Unspecified));
-            if !has_effect {
+            if !has_effect(&result) {
                 continue;
             }
             accepted.insert(command_name(&body));
             world.record_credentials(&body);
             if attack.chance(4) {
                 world.join_with_tokens();
+            }
+            if attack.chance(12) {
+                world.boot_machines();
             }
             for loot in oracle::plunder(start, &world) {
                 assert!(is_allowed(attacker, &loot), "{loot:?} by {place}");
@@ -90,6 +99,14 @@ fn one_admin_gets_no_role_mark_or_delegation_while_approvals_are_on() {
     let names = "CreateEntries UpdateEntries CreateJoinToken CreateApiKey RotateApiKey \
                  ChangeSecretAccess OpenRequest EndGrant";
     attack_as(Attacker::Admin, names);
+}
+
+#[test]
+fn the_security_role_gets_nothing_by_revoking_access() {
+    attack_as(
+        Attacker::Security,
+        "BanAgent EvictAgent RestoreInstance DeleteKubernetesCluster",
+    );
 }
 
 #[test]

@@ -363,7 +363,10 @@ fn a_recorded_prefix_is_in_snapshots_and_can_be_withdrawn() {
     assert!(cluster.state.ids_leading_to_roles().contains(&rack));
     let record = |prefix: &str| {
         let prefix = prefix.to_owned();
-        Body::RecordSvidPrefix(RecordSvidPrefix { prefix })
+        Body::RecordSvidPrefix(RecordSvidPrefix {
+            prefix,
+            ..Default::default()
+        })
     };
     cluster.refuse(server_actor(1), record("/racks"), Refusal::Invalid);
     cluster.accept(server_actor(1), record(""));

@@ -23,7 +23,7 @@ fn settings(table: Value) -> Result<Settings, Vec<&'static str>> {
 struct Fixture {
     objects: FakeKubernetesObjects,
     upstream: CertManager,
-    _api: FakeKubernetesApi,
+    api: FakeKubernetesApi,
 }
 
 impl Fixture {
@@ -45,7 +45,7 @@ impl Fixture {
         Self {
             objects,
             upstream: settings(table).unwrap().open(&context).unwrap(),
-            _api: api,
+            api,
         }
     }
 
@@ -257,4 +257,17 @@ fn settings_that_can_never_work_are_rejected() {
     );
     let external = json!({"issuer_kind": "AWSPCAIssuer", "issuer_group": "awspca.cert-manager.io"});
     assert!(faults(external).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_expiry_of_a_token_in_the_kubeconfig_is_reported() {
+    let fixture = Fixture::start().await;
+    assert_eq!(fixture.upstream.keep_alive().await.unwrap().expiry, None);
+    let claims = STANDARD.encode(r#"{"exp":1800000000}"#);
+    let _ = fixture.api.config(&format!("token: a.{claims}.c"));
+    let expiry = fixture.upstream.keep_alive().await.unwrap().expiry.unwrap();
+    assert!(
+        expiry.description.ends_with("2027-01-15T08:00:00Z"),
+        "{expiry:?}"
+    );
 }

@@ -113,6 +113,8 @@ fn an_agent_that_was_evicted_banned_or_has_no_use_for_its_token_serves_its_machi
             (is_told && log.contains("  next: ")).then_some(log)
         });
         drop(agent);
-        (agent, token) = joins(&advised_commands(&said, &format!("error[{code}]"))[0]);
+        let advised = advised_commands(&said, &format!("error[{code}]"));
+        let for_tokens = advised.iter().find(|one| one.contains("token create"));
+        (agent, token) = joins(for_tokens.unwrap());
     }
 }

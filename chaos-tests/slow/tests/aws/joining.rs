@@ -299,11 +299,23 @@ fn a_role_joins_once_it_is_listed_and_rejoins_unless_it_is_banned() {
         assert_eq!(cloud.join(vm, &line), id);
         cloud.lose_disk(vm);
         assert_eq!(cloud.join(vm, &line), id);
-        cloud.on_server(&format!("mintmark agent ban {id}"));
+        assert_ban_covers_both_methods(&cloud, vm, &id);
+    });
+}
+
+fn assert_ban_covers_both_methods(cloud: &Cloud, vm: &Vm, id: &str) {
+    let notes = cloud.on_server(&format!("mintmark agent ban {id} 2>&1"));
+    assert!(notes.contains("not cover another session name"), "{notes}");
+    for line in ["aws_iam", "aws_iid"].map(|method| cloud.user_data(method)) {
         cloud.lose_disk(vm);
         assert!(!cloud.on_vm(vm, &line).output().unwrap().status.success());
-        wait_for_log(&cloud, vm, "banned");
-    });
+        wait_for_log(cloud, vm, "then restart the agent");
+    }
+    let doctor = cloud.on_vm(vm, "mintmark doctor -o json").output().unwrap();
+    let findings = String::from_utf8_lossy(&doctor.stdout);
+    assert!(findings.contains("lift any ban with"), "{findings}");
+    cloud.on_server(&format!("mintmark agent delete {id}"));
+    assert_eq!(cloud.join(vm, &cloud.user_data("aws_iid")), agent_id(vm));
 }
 
 #[test]

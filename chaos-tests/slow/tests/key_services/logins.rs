@@ -9,7 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chaos_tests::counterparts::{Counterpart, Vault, isolated};
 use chaos_tests::real_processes::free_address::free_address;
 use chaos_tests::real_processes::wait::wait_until;
-use mintmark_key_services::ErrorKind;
+use mintmark_key_services::{CredentialLifetime, ErrorKind};
 use serde_json::{Value, json};
 
 use crate::key_services::{
@@ -20,6 +20,8 @@ with_both_products!(
     approle_survives_revocation_and_is_not_locked_by_a_wrong_secret,
     a_service_account_logs_in,
     a_periodic_token_is_renewed,
+    each_limit_of_a_token_is_found,
+    the_expiry_and_revocation_of_a_secret_id_are_found,
 );
 
 fn create_key(vault: &Vault) {
@@ -105,8 +107,79 @@ async fn a_periodic_token_is_renewed(vault: &Vault) {
             .contains("last_renewal")
     };
     assert!(!is_renewed());
-    key.wrap(b"secret", b"server").await.unwrap();
+    let lifetime = key.keep_alive().await.unwrap();
     assert!(is_renewed());
+    assert_eq!(
+        (lifetime.renew_in, lifetime.expiry),
+        (Some(Duration::from_hours(24)), None)
+    );
+    assert_fails(
+        key.check_sign_permission().await,
+        ErrorKind::PermissionDenied,
+    );
+    vault.run(&format!("vault token revoke {token}"));
+    assert_fails(key.keep_alive().await, ErrorKind::WrongCredentials);
+}
+
+fn hours_until_warning(lifetime: &CredentialLifetime) -> Option<u64> {
+    let now = crate::key_services::context().host.clock.now();
+    Some((lifetime.expiry.as_ref()?.warn_from.since(now).as_secs() + 1800) / 3600)
+}
+
+async fn each_limit_of_a_token_is_found(vault: &Vault) {
+    create_key(vault);
+    vault.run("vault write auth/token/roles/periodic token_period=3h");
+    // The default maximum TTL is 768 h, and the notice is 168 h.
+    for (flags, renewal_hours, warning_hours) in [
+        ("-role=periodic", Some(1), None),
+        ("-period=1000h", Some(256), None),
+        ("-period=3h -explicit-max-ttl=200h", Some(1), Some(32)),
+        ("-ttl=3h", Some(1), Some(600)),
+        ("", Some(256), Some(600)),
+        ("-ttl=300h -renewable=false", Some(100), Some(132)),
+        ("-period=3h -use-limit=100", Some(1), Some(0)),
+        ("-period=3h -no-default-policy", None, Some(0)),
+    ] {
+        let token = vault.run(&format!(
+            "vault token create -policy=mintmark-kek -field=token {flags}"
+        ));
+        let key = open_transit(vault, "mintmark-kek", &token_file(&token));
+        for _ in 0..2 {
+            let lifetime = key.keep_alive().await.unwrap();
+            let renewal = lifetime.renew_in.map(|time| (time.as_secs() + 1800) / 3600);
+            let found = (renewal, hours_until_warning(&lifetime));
+            assert_eq!(
+                found,
+                (renewal_hours, warning_hours),
+                "{flags}: {lifetime:?}"
+            );
+        }
+    }
+    let key = open_transit(vault, "mintmark-kek", &token_file(Vault::ROOT_TOKEN));
+    assert_eq!(key.keep_alive().await, Ok(CredentialLifetime::default()));
+}
+
+async fn the_expiry_and_revocation_of_a_secret_id_are_found(vault: &Vault) {
+    create_key(vault);
+    let secret = vault.run(
+        "vault auth enable approle >&2
+        vault write auth/approle/role/mintmark role_id=id token_policies=mintmark-kek,mintmark-expiry secret_id_ttl=100h >&2
+        vault write -f -field=secret_id auth/approle/role/mintmark/secret-id",
+    );
+    let file = write("secret-id", &secret);
+    let approle = format!("approle = {{ role_id = 'id', secret_id_file = {file:?} }}");
+    let key = open_transit(vault, "mintmark-kek", &approle);
+    assert_eq!(hours_until_warning(&key.keep_alive().await.unwrap()), None);
+    write_policy(vault, GUIDE, "mintmark-expiry");
+    assert_eq!(
+        hours_until_warning(&key.keep_alive().await.unwrap()),
+        Some(90)
+    );
+    vault.run(&format!(
+        "vault write auth/approle/role/mintmark/secret-id/destroy secret_id={secret}"
+    ));
+    assert_fails(key.keep_alive().await, ErrorKind::WrongCredentials);
+    key.wrap(b"secret", b"server").await.unwrap();
 }
 
 struct KillOnDrop(Child);

@@ -6,7 +6,7 @@ use chaos_tests::counterparts::{Counterpart, SoftHsm, isolated};
 use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::free_address::free_address;
 use mintmark_key_services::testing::{signing_conformance, wrapping_conformance};
-use mintmark_key_services::{ErrorKind, KeyService, SignatureAlgorithm};
+use mintmark_key_services::{ErrorKind, KeyService, SignatureAlgorithm, Wrapped};
 
 use crate::key_services::{assert_fails, block_on};
 
@@ -211,5 +211,44 @@ fn restarts_doctor_and_config_check_do_not_repeat_a_wrong_pin() {
             mintmark("doctor --config");
         }
         assert!(!token.has_failed_login());
+    });
+}
+
+#[test]
+fn a_token_may_choose_its_own_iv_but_not_a_constant_one() {
+    with_token(async |token| {
+        let source = crate::key_services::write("own_iv.c", include_str!("own_iv.c"));
+        let (module, inner) = (token.directory().join("own_iv.so"), SoftHsm::MODULE);
+        token.run(&format!(
+            "cc -shared -fPIC '-DMODULE={inner:?}' -o {module:?} {source:?} -ldl"
+        ));
+        let with_iv = |mode: &str| {
+            let table = token
+                .key_table("kek")
+                .replace(inner, module.to_str().unwrap());
+            open_table(&table.replace("SOFTHSM2_CONF", &format!("IV = '{mode}', SOFTHSM2_CONF")))
+        };
+        wrapping_conformance(&*with_iv("overwrite")).await;
+        wrapping_conformance(&*with_iv("append")).await;
+        assert_fails(
+            with_iv("literal").wrap(b"secret", b"server").await,
+            ErrorKind::WrongKeyType,
+        );
+    });
+}
+
+/// Release 0.4 stores a 12-byte IV, the ciphertext and the tag. These are from test case 14 of the GCM specification.
+#[test]
+fn a_copy_in_the_format_of_release_0_4_opens() {
+    with_token(async |token| {
+        token.run("head -c 32 /dev/zero >key; p11 --write-object key --type secrkey --key-type AES:32 --label old --usage-decrypt");
+        let ciphertext = 0xcea7_403d_4d60_6b6e_074e_c5d3_baf3_9d18_u128.to_be_bytes();
+        let tag = 0xd0d1_c8a7_9999_6bf0_265b_98b5_d48a_b919_u128.to_be_bytes();
+        let wrapped = Wrapped {
+            key_id: "id=,kcv=dc95c0".to_owned(),
+            ciphertext: [&[0; 12][..], &ciphertext, &tag].concat(),
+        };
+        let secret = open(token, "old").unwrap(&wrapped, b"").await.unwrap();
+        assert_eq!(secret.expose(), [0; 16]);
     });
 }

@@ -35,6 +35,7 @@ for_each_product!(
     stored_secrets_arrive_and_mistakes_are_explained,
     leases_are_renewed_until_their_maximum_ttl,
     a_standby_forwards_or_redirects,
+    a_client_certificate_is_presented,
 );
 
 const POLICY: &str = r#"
@@ -108,6 +109,19 @@ impl Workload {
 
 fn print(reference: &str) -> String {
     format!("mintmark run --secret 'S=@:{reference}' -- printenv S")
+}
+
+fn a_client_certificate_is_presented(workload: &Workload) {
+    let (vault, address) = crate::key_services::client_certificates::start(workload.product);
+    vault.run(&workload.trust(""));
+    vault.run("vault kv put secret/app password=root");
+    let [ca, chain, key] = ["ca.pem", "client.pem", "client.key"].map(scratch);
+    let password = print("secret/data/app#password");
+    let line = format!("@_CACERT={ca:?} @_CLIENT_CERT={chain:?} @_CLIENT_KEY={key:?} {password}");
+    assert_eq!(
+        workload.first_run(&format!("https://{address}"), &line),
+        "root\n"
+    );
 }
 
 fn stored_secrets_arrive_and_mistakes_are_explained(workload: &Workload) {

@@ -11,7 +11,7 @@ softhsm2-util --init-token --free --label mintmark --pin 735190 --so-pin 8765432
 echo 735190 >etc/mintmark/hsm-pin
 eval "$(code guides/key-services 'PKCS#11' | sed -n 's/--login/& --pin 735190/; /^p11/p')" >out
 {
-  code guides/root-in-hsm '2. Configure one server' | sed "s#/etc/#$PWD&#"
+  code guides/root-in-hsm '2. Configure one server' | sed "s#/run/credentials/[^/]*#/etc/mintmark#; s#/etc/#$PWD&#"
   echo "environment = { SOFTHSM2_CONF = \"$SOFTHSM2_CONF\" }"
 } >upstream.toml
 

@@ -94,14 +94,16 @@ fn only_the_clusters_own_authorities_that_are_not_revoked_let_an_admin_in() {
     assert!(cluster.is_running("agent"));
 }
 
-/// Returns the finding of `mintmark doctor` about the upstream authority, if any.
+/// Returns the problem that `mintmark doctor` reports about the upstream authority, if any.
 fn finding(cluster: &DaemonCluster) -> Option<Value> {
     let socket = cluster.directory().join("admin/server-1.sock");
     let mut doctor = Command::new(binary::mintmark_binary());
     let doctor = doctor.args(["doctor", "-o", "json", "--server-socket"]);
     let output = doctor.arg(socket).output().unwrap();
     let findings: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
-    findings.into_iter().find(|one| one["id"] == "upstream")
+    findings
+        .into_iter()
+        .find(|one| one["id"] == "upstream" && one["severity"] != "ok")
 }
 
 /// Taints and revokes the previous root, as `spire-server upstreamauthority taint` and `revoke` do.

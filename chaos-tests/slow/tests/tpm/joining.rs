@@ -94,6 +94,23 @@ fn a_running_agent_attests_again_after_its_tpm_was_unavailable_and_reset() {
 }
 
 #[test]
+fn a_slow_tpm_is_not_blamed_on_the_servers() {
+    isolated(&[Counterpart::Swtpm], || {
+        let (mut site, tpm) = (site(""), Swtpm::without_certificates());
+        join(&mut site, &tpm, "rsa-2048");
+        site.0.kill("agent");
+        site.0.delete_data("agent");
+        // swtpm serves one connection at a time.
+        let other_client = std::os::unix::net::UnixStream::connect(tpm.socket()).unwrap();
+        site.0.start("agent");
+        site.wait_for_log("the TPM did not respond");
+        drop(other_client);
+        site.wait_until_served("/db", true);
+        assert!(!site.0.log_of("agent").contains("no server responded"));
+    });
+}
+
+#[test]
 fn a_deletion_ends_access_and_a_ban_outlasts_disk_and_enrolment() {
     isolated(&[Counterpart::Swtpm], || {
         let (mut site, tpm) = (site(""), Swtpm::without_certificates());
@@ -151,6 +168,28 @@ fn with_manufacturers_configured_a_node_needs_a_certificate_and_an_enrolment() {
              cat swtpm-localca-rootca-cert.pem >>{bundle:?}"
         ));
         site.start_fresh_agent(&other, "");
+        site.wait_until_served("/db", true);
+    });
+}
+
+#[test]
+fn a_tpm_that_stores_no_certificate_joins_with_a_file() {
+    isolated(&[Counterpart::Swtpm], || {
+        let tpm = Swtpm::with_certificates();
+        tpm.shell("tpm2_nvread 0x1c00002 -o rsa.der; tpm2_nvread 0x1c00016 -o ecc.der; tpm2_nvundefine -C p 0x1c00002");
+        let mut site = site(&format!("ca_bundle_paths = [{:?}]", tpm.file("issuer.pem")));
+        site.json(&format!("tpm create {} --name db", tpm.hash("rsa-2048")));
+        site.start_fresh_agent(&tpm, "");
+        site.wait_for_log("set attestation.tpm.ek_certificate_path");
+
+        tpm.shell("echo 'Not Found' >ek.crt");
+        let keys = format!("ek_certificate_path = {:?}", tpm.file("ek.crt"));
+        site.start_fresh_agent(&tpm, &keys);
+        let checked = format!("{:?}", site.run("config check config/agent.toml"));
+        assert!(checked.contains("contains no certificate"), "{checked}");
+        tpm.shell("cp ecc.der ek.crt");
+        assert_fails(&site.run("doctor"), &["not for this TPM's rsa-2048 key"]);
+        tpm.shell("cp rsa.der ek.crt");
         site.wait_until_served("/db", true);
     });
 }

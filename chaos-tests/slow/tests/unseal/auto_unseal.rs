@@ -101,6 +101,15 @@ fn a_running_cluster_migrates_in_both_directions_with_one_command() {
         assert!(site.path("b/keys/kek").exists());
         site.configure("b", "");
         site.wait_for_finding("b", "kek-services", "critical", "does not list");
+        let verdicts = site.findings("a", "unseal");
+        let verdicts: Vec<_> = verdicts
+            .iter()
+            .map(|one| [&one["about"], &one["severity"]])
+            .collect();
+        assert_eq!(
+            json!(verdicts),
+            json!([["b", "critical"], ["a", "ok"], ["c", "ok"]])
+        );
         site.restart("b");
         site.wait_for_finding("a", "key-service", "critical", "put it back");
         site.kill("c");
@@ -119,6 +128,76 @@ fn a_running_cluster_migrates_in_both_directions_with_one_command() {
             site.restart(name);
             site.wait_until_issuing(name);
         }
+    });
+}
+
+/// Starts a server with a copy of the credential store, as systemd does.
+fn start_with_credentials(site: &mut Site) {
+    site.run("a", "rm -rf given; cp -a store given");
+    let directory = site.path("given").display().to_string();
+    site.environment = vec![("CREDENTIALS_DIRECTORY".to_owned(), directory)];
+    site.start("a");
+    site.wait_until_issuing("a");
+}
+
+#[test]
+fn a_credential_replaces_a_key_only_after_a_restart_has_proved_it() {
+    with_backend(Counterpart::OpenBao, |site, backend| {
+        let local = "[kek]\ncredential = 'kek'\n";
+        let both = format!("{local}{}", backend.kek_tables(site, &["kek1"]));
+        site.configure("a", &both);
+        site.run("a", "mkdir store; head -c 32 /dev/urandom >store/kek");
+        start_with_credentials(site);
+        site.refuses("a", TO_LOCAL, &["pending", "then restart", "--cancel"]);
+        site.run("a", "grep -q copies a/keys/vault.key");
+        site.kill("a");
+        start_with_credentials(site);
+        site.wait_for_finding("a", "unseal", "info", "if its original is unchanged");
+        site.refuses("a", TO_LOCAL, &["nothing was migrated"]);
+
+        // The server still has a copy of the deleted credential when the key service is lost.
+        site.run("a", TO_SERVICES);
+        site.run("a", "rm store/kek");
+        backend.lose_key("kek1");
+        site.refuses("a", TO_LOCAL, &["do not restart", "set `kek.file`"]);
+        site.wait_for_finding("a", "unseal", "critical", "set `kek.file`");
+        site.configure(
+            "a",
+            &format!("[kek]\nfile = {:?}\n", site.path("a/keys/new")),
+        );
+        site.run("a", TO_LOCAL);
+        site.wait_for_finding("a", "unseal", "ok", "a/keys/new");
+        site.kill("a");
+        start_with_credentials(site);
+
+        site.run("a", "sed -i '/^keys_dir/s/keys.$/moved-&/' $CONFIG");
+        site.refuses("a", TO_LOCAL, &["now puts `keys_dir`"]);
+    });
+}
+
+#[test]
+fn a_failed_migration_is_reported_as_pending_and_can_be_cancelled() {
+    with_backend(Counterpart::OpenBao, |site, backend| {
+        let cancel = "mintmark cluster migrate-kek --cancel";
+        site.configure("a", &backend.kek_tables(site, &["kek1"]));
+        site.start("a");
+        site.wait_until_issuing("a");
+        backend.set_outage(true);
+        site.restart("a");
+        site.wait_for_finding("a", "vault", "critical", "no key service");
+        site.refuses("a", TO_LOCAL, &["is pending", "is sealed", cancel]);
+        site.wait_for_finding("a", "kek-migration", "warning", cancel);
+        assert_eq!(
+            site.json("a", cancel)["servers"][0]["kek_services"],
+            json!(["kek1"])
+        );
+        backend.set_outage(false);
+        site.wait_until_issuing("a");
+        site.restart("a");
+        site.wait_until_issuing("a");
+        site.wait_for_finding("a", "unseal", "ok", "kek.services.kek1");
+        assert!(site.findings("a", "kek-migration").is_empty());
+        assert!(!site.path("a/keys/kek").exists());
     });
 }
 
@@ -198,6 +277,7 @@ fn a_cluster_migrates_only_once_it_can_no_longer_roll_back() {
         };
         run_old_release(&mut site);
         site.refuses("a", TO_SERVICES, &["MM-1219", "finish-upgrade"]);
+        site.refuses("a", "mintmark cluster migrate-kek --cancel", &["MM-1219"]);
         site.kill("a");
         run_old_release(&mut site);
         site.wait_until_success("a", "mintmark cluster finish-upgrade");

@@ -63,10 +63,11 @@ impl Simulation<'_> {
         self.require_sealed(restarted)
             .map_err(|seen| self.violation(STAYS_SEALED, seen))?;
         // The sealed server backs off from two copies, the leader from the root key, and each follower tries once.
+        // The sealed server also backs off from renewing its three or four tokens.
         let lasted = self.sim.elapsed().saturating_sub(began);
         self.limit_requests(
             services.requests() - requests_before,
-            30 + lasted.as_secs() / 5,
+            70 + lasted.as_secs() / 3,
         )?;
 
         // The sealed server needs only one of its copies.
@@ -154,11 +155,13 @@ impl Simulation<'_> {
         let authorities = self.x509_authorities().count() as u64;
         self.limit_requests(
             requests,
-            6 * starts + 4 * authorities + 30 + self.sim.elapsed().as_secs() / 5,
+            16 * starts + 4 * authorities + 70 + self.sim.elapsed().as_secs() / 3,
         )
     }
 
     fn limit_requests(&self, requests: u64, limit: u64) -> Result<(), InvariantViolation> {
+        // For `doctor`, a server tests its tokens, both copies of its KEK, and the upstream.
+        let limit = limit + 12 * self.world.lock().unseal_checks;
         let seen = format!("{requests} requests to key services, of at most {limit}");
         self.world.trace_event("driver", &seen);
         match requests <= limit {

@@ -34,6 +34,7 @@ fn one_identity_becomes_files_in_the_forms_that_programs_want() {
         &id,
         "--combined",
         "--pkcs12",
+        "--pkcs12-alias=user",
         "--mode",
         "0640",
     ];
@@ -92,6 +93,7 @@ fn check_forms(tls: &Path, id: &str) {
         "pass:changeit",
         "-nodes",
     ]);
+    assert_eq!(unpacked.matches("friendlyName: user").count(), 2);
     assert!(unpacked.contains("BEGIN PRIVATE KEY"), "{unpacked}");
     assert!(unpacked.contains(certificate.trim()), "{unpacked}");
     openssl(&[

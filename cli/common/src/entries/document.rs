@@ -19,7 +19,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::spire::types;
 use serde::{Deserialize, Serialize};
 
-pub use self::entries_file::{for_length, parse_entries};
+pub use self::entries_file::parse_entries;
 pub use self::selector_document::SelectorDocument;
 use self::selector_document::deserialize_selectors;
 use super::field_formats;
@@ -93,6 +93,9 @@ pub struct EntryDocument {
         deserialize_with = "null_as_default"
     )]
     pub require_post_quantum: bool,
+    /// The owner that the cluster has recorded. Files specify it once, for all of their entries.
+    #[serde(skip)]
+    pub owner: String,
     /// Revision number, which increases with each change and starts higher than the revision of any deleted entry. If a
     /// file specifies a revision, applying it cannot overwrite a later change.
     #[serde(default, deserialize_with = "field_formats::deserialize_number")]
@@ -156,6 +159,7 @@ impl EntryDocument {
             // A dry run has no mask, and would leave the key type unchanged if this were empty.
             key_type: self.key_type_name().to_owned(),
             require_post_quantum: self.require_post_quantum,
+            owner: self.owner.clone(),
             additional_attributes: Some(types::entry::AdditionalAttributes {
                 disable_x509_svid_prefetch: self.disable_x509_svid_prefetch
                     || more.disable_x509_svid_prefetch,
@@ -204,6 +208,7 @@ impl EntryDocument {
                 .map_or(entry.key_type.as_str(), |known| known.as_field())
                 .to_owned(),
             require_post_quantum: entry.require_post_quantum,
+            owner: entry.owner.clone(),
             additional_attributes: None,
         }
     }
@@ -249,6 +254,7 @@ impl EntryDocument {
             _: self.dns_names => optional_label("dns names");
             _: self.federates_with => optional_label("federates with");
             _: self.hint => optional_label("hint");
+            _: self.owner => optional_label("owner");
             _: yes(self.admin) => optional_label("admin");
             _: yes(self.downstream) => optional_label("downstream");
             _: yes(self.store_svid) => optional_label("store svid");

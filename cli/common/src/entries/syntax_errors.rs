@@ -2,7 +2,7 @@
 //!
 //! Synonyms are used for suggestions only and are not accepted as input. The fields are defined in `document`.
 
-use mintmark_runtime::config::{closest_word, parse_unknown_field_error};
+use mintmark_runtime::config::{YamlError, closest_word, parse_unknown_field_error};
 
 /// Field names from SPIRE's Kubernetes resources, other tools and common guesses, in lowercase without underscores.
 const FIELD_SYNONYMS: [(&str, &str); 29] = [
@@ -48,20 +48,14 @@ const FIELD_ALIASES: [(&str, &str); 5] = [
 const KUBERNETES_OBJECT_KEYS: [&str; 4] = ["apiVersion", "kind", "metadata", "spec"];
 
 /// Describes a YAML parse error with its line number.
-pub fn describe_yaml_error(error: &serde_saphyr::Error) -> String {
-    let what = match error.without_snippet() {
-        serde_saphyr::Error::SerdeUnknownField {
-            field, expected, ..
-        } => describe_unknown_field(field, expected),
-        other => other.to_string(),
+pub fn describe_yaml_error(error: &YamlError) -> String {
+    let what = match &error.unknown {
+        Some((field, expected)) => describe_unknown_field(field, expected),
+        None => error.message.clone(),
     };
-    match error.location() {
-        Some(place) => {
-            let (line, column) = (place.line(), place.column());
-            let position = format!(" at line {line}, column {column}");
-            format!("line {line}: {}", what.replace(&position, ""))
-        }
-        None => what,
+    match error.line {
+        0 => what,
+        line => format!("line {line}: {what}"),
     }
 }
 
@@ -154,8 +148,8 @@ mod tests {
 
     #[test]
     fn the_position_of_an_error_is_reported_once() {
-        let error = serde_saphyr::from_str::<Vec<u8>>("- 1\n- x\n").unwrap_err();
-        let message = super::describe_yaml_error(&error);
+        let error = parse_entries("file", "- hint: a\n- *x\n").unwrap_err();
+        let message = error.reason();
         assert!(message.starts_with("line 2: "), "{message}");
         assert_eq!(message.matches("line").count(), 1, "{message}");
     }

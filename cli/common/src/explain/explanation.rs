@@ -173,7 +173,7 @@ impl RegisteredEntry {
 
     fn line(&self) -> String {
         let parent = match self.is_orphaned() {
-            true => format!("{}, which no attested node has", self.parent_id),
+            true => format!("{}, where no attested node may serve it", self.parent_id),
             false => self.parent_id.clone(),
         };
         format!("{} below {parent}", self.spiffe_id)
@@ -335,7 +335,7 @@ impl Explanation {
             }
             Some(elsewhere) if elsewhere.agents.is_empty() => {
                 return format!(
-                    "{} is registered, but no attested node is authorized to serve it: check its parent ID",
+                    "{} is registered, but no attested node is authorized to serve it: check its parent ID, and the assignment of any connected cluster",
                     elsewhere.spiffe_id
                 );
             }
@@ -387,7 +387,9 @@ impl Explanation {
         }
         if let Some(unserved) = matching().next() {
             let (id, parent) = (&unserved.spiffe_id, &unserved.parent_id);
-            return format!("{id} matches, but no attested node matches its parent {parent}");
+            return format!(
+                "{id} matches, but no attested node matches its parent {parent} and may serve it"
+            );
         }
         match self.registered.first() {
             Some(near) => {

@@ -62,6 +62,8 @@ fn kinds() -> impl clap::builder::TypedValueParser<Value = DenialKind> {
 struct DenialGroup {
     kind: &'static str,
     count: usize,
+    /// The count of each action, if the name of the kind describes only some of them.
+    breakdown: Option<String>,
     /// `None` if there is no copy of the audit log. The same applies to `last`.
     first: Option<String>,
     last: Option<String>,
@@ -73,15 +75,38 @@ struct DenialGroup {
 
 impl DenialGroup {
     fn describe(&self) -> Record {
+        let count = self
+            .breakdown
+            .clone()
+            .unwrap_or_else(|| self.count.to_string());
         record! {
             "kind": self.kind => column("KIND");
-            "count": self.count => column("COUNT");
+            "count": self.count => column("COUNT"), cell(count);
+            "breakdown": self.breakdown => omit_empty;
             "first": self.first => column("FIRST");
             "last": self.last => column("LAST");
             "applied": self.applied => column("APPLIED AGAIN");
             "by_hand": self.by_hand => omit_empty;
         }
     }
+}
+
+/// Counts the actions of the kind `bans` separately. Returns `None` if all of them are bans.
+fn ban_breakdown(denials: &[LostDenial]) -> Option<String> {
+    let mut parts = Vec::new();
+    for (action, name) in [
+        ("agent.ban", "bans"),
+        ("agent.evict", "evictions"),
+        ("agent.replace-key", "replaced agent keys"),
+        ("instance.join", "used identity documents"),
+        ("tpm.delete", "deleted TPM enrolments"),
+    ] {
+        let count = denials.iter().filter(|one| one.action == action).count();
+        if count > 0 || parts.is_empty() {
+            parts.push(format!("{name}: {count}"));
+        }
+    }
+    (parts.len() > 1).then(|| parts.join(", "))
 }
 
 fn groups(denials: &[LostDenial], applied: &'static str) -> Vec<DenialGroup> {
@@ -91,6 +116,9 @@ fn groups(denials: &[LostDenial], applied: &'static str) -> Vec<DenialGroup> {
         Some(DenialGroup {
             kind: kind.name(),
             count: times.len(),
+            breakdown: (kind == DenialKind::AgentBans)
+                .then(|| ban_breakdown(denials))
+                .flatten(),
             first: Some(times.iter().min()?.to_string()),
             last: Some(times.iter().max()?.to_string()),
             applied: if applied == YES && kind.needs_operator() {
@@ -252,6 +280,7 @@ impl LostDenialsArgs {
             rows.push(DenialGroup {
                 kind: DenialKind::ApiKeys.name(),
                 count: api_key_count,
+                breakdown: None,
                 first: None,
                 last: None,
                 applied: if keeps_keys { "no" } else { YES },
@@ -294,7 +323,10 @@ impl LostDenialsArgs {
         let groups = groups(&denials, YES);
         let groups = groups.iter().filter(|group| group.applied == YES);
         let counts: Vec<_> = groups
-            .map(|group| format!("{}: {}", group.kind, group.count))
+            .map(|group| match &group.breakdown {
+                Some(breakdown) => breakdown.clone(),
+                None => format!("{}: {}", group.kind, group.count),
+            })
             .collect();
         if !counts.is_empty() {
             let counts = counts.join(", ");
@@ -344,4 +376,21 @@ fn log_copy_failure(error: LogCopyError) -> Failure {
             ),
             _ => failure.with_next_step("specify a more recent copy, or accept the loss with --accept-lost-denials"),
         }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bans_are_counted_as_bans() {
+        let denials = ["agent.ban", "entry.delete", "instance.join"].map(|action| LostDenial {
+            action: action.to_owned(),
+            ..LostDenial::default()
+        });
+        let groups = groups(&denials, YES);
+        let shown: Vec<_> = groups.iter().map(|one| one.breakdown.as_deref()).collect();
+        assert_eq!(shown, [Some("bans: 1, used identity documents: 1"), None]);
+        assert_eq!(ban_breakdown(&denials[..2]), None);
+    }
 }

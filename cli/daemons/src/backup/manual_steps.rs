@@ -95,6 +95,13 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
              trusted until the next fetch. If `mintmark federation list` shows a failure or no endpoint, ask the \
              partner for a new invitation or bundle"
         ),
+        ("kubernetes.connect", Narrowed) => format!(
+            "Kubernetes clusters that were changed after the copy keep only what both assignments allow: {named}. \
+             Check `mintmark kubernetes list`"
+        ),
+        ("kubernetes.connect", Withdrawn) => format!(
+            "connected or changed after the copy, and disconnected until you run `mintmark kubernetes create`: {named}"
+        ),
         ("server.remove", _) => format!(
             "removed after the copy: {named}. If `mintmark cluster status` lists one, remove it again"
         ),
@@ -138,6 +145,8 @@ mod tests {
             ("federation.refresh", Withdrawn, "with it is removed"),
             ("operator.withhold", Unspecified, "operator suspend`"),
             ("operator.suspend", Withdrawn, "sign-in is disabled"),
+            ("kubernetes.connect", Narrowed, "both assignments allow: it"),
+            ("kubernetes.connect", Withdrawn, "kubernetes create`: it"),
             ("grant.end", Unspecified, "reapply grant.end for it"),
         ];
         for (action, remedy, advice) in cases {

@@ -19,6 +19,7 @@ use super::federation_notice::restore_notice;
 use super::lost_denials::LostDenialsArgs;
 use super::open_backup::BackupFileArgs;
 use super::restore_report::{print_restore_report, restore_failure};
+use crate::credential_disk::with_credentials;
 use crate::stopped_server::{give_files_to_service_user, load_stopped_server_config};
 
 /// Arguments of `mintmark backup restore`.
@@ -39,6 +40,7 @@ pub struct RestoreArgs {
 
 pub fn restore(args: RestoreArgs, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
+        let context = &*with_credentials(context);
         let (path, lost) = (args.config, args.lost);
         let config = load_stopped_server_config(&path, context)?;
         let backup = args.opening.load_keys(context)?;

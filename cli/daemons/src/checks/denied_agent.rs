@@ -22,7 +22,7 @@ const DENIALS: [(&str, &str); 2] = [
 ];
 
 /// Returns a finding if the stopped agent with this configuration was banned or evicted.
-pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
+pub fn finding(config_path: &Path, needs_token: bool, host: &Host) -> Option<Finding> {
     let folder = config_path.parent()?;
     let cluster = folder
         .parent()
@@ -43,14 +43,24 @@ pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
         None => return None,
     };
     let start = DaemonRole::Agent.start_command(config_path);
+    let what = format!("the agent is not running: {reason}");
+    let finding = Finding::new("running", Severity::Critical, what);
+    if !needs_token {
+        let fix = format!(
+            "lift any ban with `mintmark agent delete ID` on a server, then run `{start}` on this node"
+        );
+        return Some(
+            finding
+                .with_reason("the agent does not restart automatically")
+                .fix(fix),
+        );
+    }
     let fix = match cluster {
         Some(cluster) if cluster.is_supervisor_running(host) => cluster.new_token_command(),
         Some(cluster) => format!("{} && {start}", cluster.new_token_command()),
         None => "run `mintmark token create --spiffe-id NAME` on a server, with this node's previous name, then run the command that it prints on this node"
             .to_owned(),
     };
-    let what = format!("the agent is not running: {reason}");
-    let finding = Finding::new("running", Severity::Critical, what);
     Some(
         finding
             .with_reason("a banned or evicted agent needs a new join token to rejoin")

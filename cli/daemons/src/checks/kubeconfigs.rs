@@ -24,7 +24,7 @@ pub(super) fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     findings
 }
 
-fn in_use(config: &Config, disk: &dyn Disk) -> Vec<KubernetesAccess> {
+pub(super) fn in_use(config: &Config, disk: &dyn Disk) -> Vec<KubernetesAccess> {
     let attested = config.attestation.k8s_psat.iter();
     let mut all: Vec<_> = attested.map(|cluster| cluster.access.clone()).collect();
     let kubernetes = config.kubernetes.as_ref();

@@ -13,14 +13,20 @@ use mintmark_identity::pem;
 use mintmark_identity::text::decode_text;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_k8s::KubernetesAccess;
-use mintmark_runtime::config::parse_file_content;
+use mintmark_runtime::config::{SYSTEMD_CREDENTIALS_DIRECTORY, parse_file_content};
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-/// The directory in which systemd stores a unit's credentials. They are visible only to the running service.
-const CREDENTIALS_DIRECTORY: &str = "/run/credentials";
+use super::unit_access::{obstacle, server_unit};
+
+/// The platform chooses the modes of the files in these directories, and shows them to only one service or container.
+const MOUNTED_SECRET_DIRS: [&str; 3] = [
+    SYSTEMD_CREDENTIALS_DIRECTORY,
+    "/run/secrets",
+    "/var/run/secrets",
+];
 const PKCS11_HELPER: &str = "mintmark-pkcs11";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +41,8 @@ pub(super) enum Content {
     Kubeconfig,
     Library,
     Program,
+    /// Any other absolute path. Only the server's access to it is checked here.
+    Other,
 }
 
 fn content_of(key: &str) -> Option<Content> {
@@ -45,7 +53,9 @@ fn content_of(key: &str) -> Option<Content> {
         "token_file" if key == "join.token_file" => return None,
         "token_file" | "token_path" | "secret_id_file" => Content::Secret,
         "pin_file" => Content::Pin,
-        "headers_file" | "endorsement_password_file" => Content::Text,
+        "headers_file" | "endorsement_password_file" | "client_cert_file" | "client_key_file" => {
+            Content::Text
+        }
         "credentials_file" | "service_account_file" => Content::Json,
         "kubeconfig" if key.starts_with("upstream.") => Content::Kubeconfig,
         "module" => Content::Library,
@@ -56,10 +66,12 @@ fn content_of(key: &str) -> Option<Content> {
 }
 
 /// Collects the configuration keys that refer to files, along with the file paths.
-fn collect(key: &str, value: &Value, files: &mut Vec<(String, PathBuf, Content)>) {
+pub(super) fn collect(key: &str, value: &Value, files: &mut Vec<(String, PathBuf, Content)>) {
     match value {
         Value::String(path) => {
-            files.extend(content_of(key).map(|kind| (key.to_owned(), path.into(), kind)))
+            let is_other = path.starts_with('/') && !key.starts_with("join");
+            let kind = content_of(key).or(is_other.then_some(Content::Other));
+            files.extend(kind.map(|kind| (key.to_owned(), path.into(), kind)))
         }
         Value::Array(items) => items.iter().for_each(|item| collect(key, item, files)),
         Value::Object(table) => {
@@ -102,13 +114,24 @@ pub fn findings(
             .iter()
             .any(|one| one.severity > Severity::Ok && one.what.contains(&*path.to_string_lossy()))
     };
+    let unit = server_unit(config_path);
     let (mut findings, mut problems) = (Vec::new(), Vec::new());
     for (key, path, kind) in files.iter().filter(|(_, path, _)| !is_known(path)) {
-        if let Some(why) = why_hidden(path, disk) {
+        if let Some((problem, fix)) = unit.as_ref().and_then(|unit| obstacle(unit, path, disk)) {
+            problems.push((key, path, problem, fix));
+        } else if *kind == Content::Other {
+            continue;
+        } else if let Some(why) = why_hidden(path, disk) {
             let what = format!("`{key}` was not checked: {} {why}", path.display());
             findings.push(Finding::new("files", Severity::Info, what));
         } else if let Err(problem) = check(path, *kind, domain, disk) {
-            problems.push((key, path, *kind, problem));
+            let fix = format!(
+                "provide {} at that path, or correct `{key}`",
+                expected(*kind)
+            );
+            problems.push((key, path, problem, fix));
+        } else if *kind == Content::Secret || key.ends_with(".client_key_file") {
+            findings.extend(exposed_secret_finding(key, path, disk));
         }
     }
     let is_broken = |name: &String| {
@@ -118,7 +141,7 @@ pub fn findings(
     };
     let services = config.pointer("/kek/services").and_then(Value::as_object);
     let stays_sealed = needs_services && services.is_some_and(|all| all.keys().all(is_broken));
-    findings.extend(problems.into_iter().map(|(key, path, kind, problem)| {
+    findings.extend(problems.into_iter().map(|(key, path, problem, fix)| {
         let (severity, reason) = match key.split('.').next() {
             Some("upstream") => (
                 Severity::Critical,
@@ -128,7 +151,7 @@ pub fn findings(
                 Severity::Critical,
                 "the server would stay sealed after a restart",
             ),
-            Some("kek") => (
+            Some("kek") if key.starts_with("kek.services.") => (
                 Severity::Warning,
                 "this key service cannot unseal the server",
             ),
@@ -138,15 +161,35 @@ pub fn findings(
             ),
         };
         let what = format!("`{key}`: {} {problem}", path.display());
-        let fix = format!(
-            "provide {} at that path, or correct `{key}`",
-            expected(kind)
-        );
         Finding::new("files", severity, what)
             .with_reason(reason)
             .fix(fix)
     }));
     findings
+}
+
+/// Warns of a token that other users can read. Unlike an exposed PIN, the daemon still accepts it.
+fn exposed_secret_finding(key: &str, path: &Path, disk: &dyn Disk) -> Option<Finding> {
+    // Kubernetes also chooses the modes of service account tokens, wherever they are mounted.
+    let is_mounted = key.ends_with("token_path")
+        || key.contains("kubernetes.")
+        || MOUNTED_SECRET_DIRS.iter().any(|one| path.starts_with(one));
+    // A Vault Agent sink is shared through its group, with mode 640.
+    let mode = disk
+        .permission_bits(path)
+        .ok()
+        .filter(|mode| mode & 0o007 != 0 && !is_mounted)?;
+    let what = format!("`{key}`: {} has mode {mode:o}", path.display());
+    let fix = format!(
+        "chmod o= {} # under systemd, pass the file with LoadCredential= first",
+        quote_path(path)
+    );
+    let reason = "other users of this machine can use the secret in it";
+    Some(
+        Finding::new("files", Severity::Warning, what)
+            .with_reason(reason)
+            .fix(fix),
+    )
 }
 
 /// Explains why this process cannot read a file that may still be readable by the daemon.
@@ -159,7 +202,7 @@ pub fn why_hidden(path: &Path, disk: &dyn Disk) -> Option<&'static str> {
     match error.kind() {
         ErrorKind::PermissionDenied => Some("is not readable by this user"),
         _ => path
-            .starts_with(CREDENTIALS_DIRECTORY)
+            .starts_with(SYSTEMD_CREDENTIALS_DIRECTORY)
             .then_some("exists only while the service runs under systemd"),
     }
 }
@@ -170,7 +213,7 @@ pub(super) fn expected(kind: Content) -> &'static str {
         Content::Bundle => "a trust bundle in PEM or SPIFFE format",
         Content::Secret => "the secret as a single line",
         Content::Pin => "the PIN as a single line, with mode 600,",
-        Content::Text => "a text file",
+        Content::Text | Content::Other => "a text file",
         Content::Json => "the JSON credentials",
         Content::Kubeconfig => "a kubeconfig",
         Content::Library => "the vendor's PKCS#11 library",
@@ -232,7 +275,7 @@ pub(super) fn check(
                 .check(disk)
                 .map_err(|error| describe_with_causes(&error))
         }
-        Content::Text | Content::Library | Content::Program => Ok(()),
+        Content::Text | Content::Library | Content::Program | Content::Other => Ok(()),
     };
     checked.map_err(|why| format!("cannot be used: {why}"))
 }
@@ -318,6 +361,27 @@ mod tests {
                     "{finding:?}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_token_that_others_can_read_is_only_a_warning() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("token");
+        for (key, mode, expected) in [
+            ("kek.services.a.token_file", 0o644, &[Severity::Warning][..]),
+            (
+                "upstream.vault.approle.secret_id_file",
+                0o604,
+                &[Severity::Warning],
+            ),
+            ("upstream.vault.token_file", 0o640, &[]),
+            ("upstream.vault.kubernetes.token_file", 0o644, &[]),
+        ] {
+            OsDisk.write_atomic(&path, b"secret", mode).unwrap();
+            let found = found(&format!("{key} = '{}'", path.display()));
+            let severities = Vec::from_iter(found.iter().map(|one| one.severity));
+            assert_eq!(severities, expected, "{key}");
         }
     }
 

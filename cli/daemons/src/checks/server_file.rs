@@ -28,6 +28,7 @@ pub fn check_server_config(config: &Config, path: &Path, disk: &dyn Disk) -> Vec
     let mut findings = vec![kek(config, path, disk), address(config)];
     findings.extend(kek_services::findings(config, disk));
     findings.extend(limit_settings(config));
+    findings.extend(super::certificate_names::trust_domain_finding(config));
     findings.extend(super::kubeconfigs::findings(config, disk));
     findings.extend(machine_authorities(config, disk));
     findings.extend(tpm_authorities(config, disk));

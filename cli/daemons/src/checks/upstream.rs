@@ -59,6 +59,19 @@ async fn find(config: &Config, host: &Host, may_connect: bool) -> Option<Finding
     }))
 }
 
+/// Drops a contradicted or repeated `ok` about a server's upstream. This process may reach one that the server cannot.
+pub(super) fn reconcile(server: &str, local: &mut Vec<Finding>, reported: &mut Vec<Finding>) {
+    let is_upstream = |one: &Finding| one.id == "upstream" && one.about == server;
+    let is_problem = |one: &Finding| is_upstream(one) && one.severity > Severity::Info;
+    let stays = |one: &Finding| !is_upstream(one) || one.severity > Severity::Ok;
+    if reported.iter().any(is_problem) {
+        local.retain(stays);
+    }
+    if reported.iter().any(is_problem) || local.iter().any(is_upstream) {
+        reported.retain(stays);
+    }
+}
+
 fn failed_job_finding(id: &str, what: String) -> Finding {
     let id = id.to_owned();
     members::failed_job_finding(&Trouble { id, what })

@@ -20,7 +20,7 @@ use crate::finding::{Finding, Severity};
 const PAGE_SIZE: i32 = 1_000;
 const PAGES_MAX: usize = 10;
 
-/// The entries that `doctor` has read, with only their IDs and TTLs.
+/// The entries that `doctor` has read, with only their IDs, TTLs, DNS names and key types.
 #[derive(Debug, Default)]
 pub struct ScannedEntries {
     pub entries: Vec<Entry>,
@@ -37,6 +37,8 @@ pub async fn scan(channel: Channel) -> ScannedEntries {
                 spiffe_id: true,
                 x509_svid_ttl: true,
                 jwt_svid_ttl: true,
+                dns_names: true,
+                key_type: true,
                 ..EntryMask::default()
             }),
             page_size: PAGE_SIZE,

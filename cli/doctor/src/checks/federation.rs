@@ -73,6 +73,10 @@ fn keys_finding(status: &Domain) -> Option<Finding> {
     let is_empty = status.has_bundle && status.x509_authorities == 0 && status.jwt_authorities == 0;
     let dropped = status.dropped_keys.join("; ");
     let (what, why) = match (is_empty, dropped.is_empty()) {
+        _ if !status.expiry_problem.is_empty() => (
+            format!("in the bundle of {domain}, {}", status.expiry_problem),
+            "workloads reject all of its X.509-SVIDs",
+        ),
         (false, true) => return None,
         (true, true) => (
             format!("the bundle of {domain} is empty"),

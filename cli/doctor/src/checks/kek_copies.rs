@@ -1,8 +1,8 @@
 //! Checks the wrapped copies of a server's key-encryption key, based on the server's most recent attempt to use each
-//! copy.
+//! copy, and reports whether the server would unseal after a restart.
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::cluster::v1::{Health, KekCopy};
+use mintmark_proto::mintmark::cluster::v1::{Health, KekCopy, KekHealth, UnsealCheck};
 
 use crate::finding::{Finding, Severity};
 
@@ -16,16 +16,59 @@ pub(super) fn findings(health: &Health) -> Vec<Finding> {
         .map(|copy| copy_finding(copy, health.sealed, has_spare))
         .collect();
     if !kek.migration_error.is_empty() {
-        let what = format!(
-            "the key-encryption key was not migrated: {}",
-            kek.migration_error
-        );
-        let finding = Finding::new("kek-migration", Severity::Warning, what)
-            .with_reason("the previous key still seals the vault; keep it until the migration succeeds")
-            .fix("fix the reported problem; the server retries automatically, or at once if you run `mintmark cluster migrate-kek` again");
-        found.push(finding);
+        found.push(pending_migration_finding(kek));
     }
+    // A sealed server has its own finding, and nothing left to lose in a restart.
+    let check = health.unseal_check.as_ref().filter(|_| !health.sealed);
+    found.extend(check.map(unseal_finding));
     found
+}
+
+fn pending_migration_finding(kek: &KekHealth) -> Finding {
+    let step = match kek.migration_next_step.as_str() {
+        "" => "fix the problem",
+        step => step,
+    };
+    let (subject, fix) = match kek.migration_cancelled {
+        true => ("the cancellation of a migration", step.to_owned()),
+        false => (
+            "a migration",
+            format!("{step}. To cancel, run `mintmark cluster migrate-kek --cancel`"),
+        ),
+    };
+    let what = format!(
+        "{subject} of the key-encryption key is pending: {}",
+        kek.migration_error
+    );
+    Finding::new("kek-migration", Severity::Warning, what)
+        .with_reason(
+            "the server retries automatically; keep all keys, old and new, until it finishes",
+        )
+        .fix(fix)
+}
+
+fn unseal_finding(check: &UnsealCheck) -> Finding {
+    if !check.problem.is_empty() {
+        return Finding::would_not_unseal(&check.problem);
+    }
+    if check.running {
+        return Finding::new(
+            "unseal",
+            Severity::Warning,
+            "the server has not finished testing its key-encryption key",
+        )
+        .with_reason(
+            "a key service or the disk is slow, so the server may not unseal after a restart",
+        )
+        .fix("run `mintmark doctor` again before you restart it");
+    }
+    let what = format!("would unseal after a restart with {}", check.key);
+    if !check.unverified {
+        return Finding::ok("unseal", what);
+    }
+    Finding::new("unseal", Severity::Info, format!("{what}, if its original is unchanged"))
+        .with_reason("the server sees only a copy of a credential, Secret or environment variable")
+        .fix("check the original before a restart; for a systemd credential, run `sudo mintmark doctor` on that machine")
 }
 
 fn copy_finding(copy: &KekCopy, is_sealed: bool, has_spare: bool) -> Finding {
@@ -65,8 +108,6 @@ fn copy_finding(copy: &KekCopy, is_sealed: bool, has_spare: bool) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use mintmark_proto::mintmark::cluster::v1::KekHealth;
-
     use super::*;
 
     /// Takes the time of the last unwrap and of the first failure of each copy.

@@ -6,7 +6,7 @@
 use mintmark_proto::issuance::{IssuanceBlocker, is_disk_full};
 use mintmark_proto::mintmark::cluster::v1::{Health, Member, Status, Trouble};
 
-use super::{audit_disk, issuance, kek_copies, replication};
+use super::{audit_disk, credentials, issuance, kek_copies, replication};
 use crate::finding::{Finding, KEK_LOCATION_HINT, Severity};
 
 /// A disk is considered nearly full when less than 1/N of it is free. The `MintmarkDiskNearlyFull` alert uses the same
@@ -57,6 +57,7 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
     ));
     found.extend(audit_event_findings(health));
     found.extend(kek_copies::findings(health));
+    found.extend(credentials::findings(health));
     if is_own {
         return found;
     }

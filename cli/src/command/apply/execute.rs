@@ -1,7 +1,6 @@
 //! Sends the changes of a plan, and records the outcome of each.
 //!
-//! A rejected or pending change blocks only the changes that depend on it, plus all deletions. Deletions are blocked
-//! because the change may be the replacement for an object that is being deleted.
+//! A rejected or pending change blocks only the changes that depend on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,154 +19,280 @@ use mintmark_proto::mintmark::governance::v1::{EndGrantRequest, PutGrantRequest}
 use mintmark_proto::mintmark::secrets::v1::secrets_client::SecretsClient;
 use mintmark_proto::mintmark::secrets::v1::{AllowEntryRequest, WithdrawEntryRequest};
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
-use mintmark_proto::spire::types::FederationRelationship;
+use mintmark_proto::spire::types::{self, FederationRelationship};
 
 use super::entries;
-use super::plan::{Action, Change, Kind, Status, Target, Verb};
+use super::plan::{Action, Change, Kind, Status, Target};
+use super::triage::{Verdict, encode, triage};
 use crate::command::cluster::settings::warn_if_ignored;
+use crate::command::entry::changes::differences;
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::requests;
-use crate::command::entry::warnings::print_warnings;
 use crate::command::federation::accept;
 use crate::command::policy;
 
+/// Number of consecutive timeouts after which the cluster, rather than one object, is considered unavailable.
+const OUTAGES_MAX: usize = 3;
+/// Entries share approval requests beyond this number, because an operator can have only 20 open.
+const REQUESTS_MAX: usize = 8;
+/// Maximum size of the entries in one request. Servers add IDs, and accept 32 KiB.
+const REQUEST_BYTES_MAX: usize = 12 * 1024;
+
 #[derive(Default)]
 pub struct Progress {
-    /// Objects whose planned creation or update was not applied.
+    /// The keys of the changes that were not applied.
     missing: BTreeSet<(Kind, String)>,
-    is_incomplete: bool,
-    is_unreachable: bool,
-    /// The IDs of created entries, by SPIFFE ID.
+    outages: usize,
+    /// The IDs of stored entries, by key.
     entry_ids: BTreeMap<String, String>,
-    pub changed: Vec<EntryDocument>,
+    /// The entries that this run updates or deletes.
+    edited_ids: BTreeSet<String>,
+    /// Whether to skip the entries for which the command might have to wait.
+    defers: bool,
 }
 
-pub async fn execute(changes: &mut [Change], target: &Target<'_>) {
-    let mut progress = Progress::default();
-    let is_batch =
-        |a: &Change, b: &Change| a.kind == Kind::Entries && (a.kind, a.verb) == (b.kind, b.verb);
-    for batch in changes.chunk_by_mut(is_batch) {
-        let mut ready = Vec::new();
-        for change in batch.iter_mut().filter(|one| one.status == Status::Planned) {
-            match progress.obstacle(change) {
-                Some(reason) => change.status = Status::Skipped(reason),
-                None => ready.push(change),
-            }
-        }
-        match ready.as_mut_slice() {
-            [] => {}
-            [one] if one.kind != Kind::Entries => {
-                let sent = Box::pin(send(one, &progress, target)).await;
-                one.status = progress.status(sent);
-            }
-            all => Box::pin(progress.send_entries(all, target)).await,
-        }
-        for change in batch.iter().filter(|one| one.status != Status::Applied) {
-            progress.record_missing(change);
-        }
+/// Returns true if two changes can be sent in one request.
+pub fn is_batch(a: &Change, b: &Change) -> bool {
+    match (&a.action, &b.action) {
+        (Action::CreateEntry(_, a), Action::CreateEntry(_, b)) => a == b,
+        (Action::UpdateEntry(..), Action::UpdateEntry(..))
+        | (Action::DeleteEntry(_), Action::DeleteEntry(_)) => true,
+        _ => false,
     }
-    if !progress.is_unreachable {
-        Box::pin(print_warnings(&progress.changed, target.context)).await;
+}
+
+/// Returns false if the cluster has become unavailable.
+pub async fn execute(changes: &mut [Change], target: &Target<'_>) -> bool {
+    // A command that waits for approvals does so in a second pass, after everything else.
+    let mut progress = Progress {
+        defers: !target.context.args.approval.no_wait,
+        ..Progress::default()
+    };
+    let edited = changes
+        .iter()
+        .filter(|one| matches!(one.action, Action::UpdateEntry(..) | Action::DeleteEntry(_)));
+    progress.edited_ids.extend(edited.map(|one| one.id.clone()));
+    loop {
+        progress.missing.clear();
+        progress.record(changes, |status| {
+            matches!(status, Status::Failed(_) | Status::Pending(_))
+        });
+        let mut is_deleting = false;
+        for batch in changes.chunk_by_mut(is_batch) {
+            // Revocations are attempted even if the cluster cannot accept other changes.
+            let deletes = batch.iter().any(Change::is_deletion);
+            if deletes && !is_deleting {
+                progress.outages = 0;
+            }
+            is_deleting = deletes;
+            Box::pin(progress.send_batch(batch, target)).await;
+            progress.record(batch, |status| *status != Status::Applied);
+        }
+        if !std::mem::take(&mut progress.defers) {
+            return progress.outages == 0;
+        }
     }
 }
 
 impl Progress {
-    pub fn record_missing(&mut self, change: &Change) {
-        if !change.is_deletion() {
-            self.is_incomplete = true;
-            self.missing.insert((change.kind, change.name.clone()));
-        }
+    pub fn record(&mut self, changes: &[Change], is_missing: fn(&Status) -> bool) {
+        let missing = changes.iter().filter(|one| is_missing(&one.status));
+        self.missing
+            .extend(missing.map(|one| (one.kind, one.key.clone())));
     }
 
-    pub fn obstacle(&self, change: &Change) -> Option<String> {
-        if self.is_unreachable {
-            return Some("the cluster is unavailable".to_owned());
+    /// Marks the change as skipped if it cannot be sent, and returns true if it can.
+    pub fn admit(&self, change: &mut Change) -> bool {
+        if !matches!(change.status, Status::Planned | Status::Skipped(_)) {
+            return false;
         }
-        if change.is_deletion() && self.is_incomplete {
-            return Some("deletions are deferred until all other changes are applied".to_owned());
-        }
-        let (kind, name) = change.needs.iter().find(|one| self.missing.contains(one))?;
-        Some(format!("it depends on the {} {name}", kind.nouns().0))
-    }
-
-    pub fn status(&mut self, sent: Result<(), Failure>) -> Status {
-        let Err(failure) = sent else {
-            return Status::Applied;
+        change.status = match change.needs.iter().find(|one| self.missing.contains(one)) {
+            _ if self.outages >= OUTAGES_MAX => {
+                Status::Skipped("the cluster is unavailable".to_owned())
+            }
+            Some((kind, key)) => {
+                Status::Skipped(format!("it depends on the {} {key}", kind.nouns().0))
+            }
+            None => Status::Planned,
         };
-        if let Some(id) = pending_request(&failure) {
-            return Status::Pending(id.to_owned());
-        }
-        self.is_unreachable |= matches!(failure.exit(), Exit::Unavailable | Exit::Timeout);
-        print_note(&failure.to_string());
-        Status::Failed(match failure.reason() {
-            "" => failure.message().to_owned(),
-            reason => reason.to_owned(),
-        })
+        change.status == Status::Planned
     }
 
-    /// Sends a batch of entry changes. All changes in the batch have the same verb.
-    async fn send_entries(&mut self, changes: &mut [&mut Change], target: &Target<'_>) {
+    /// Records the result of a request for all of its changes that have no outcome yet.
+    fn conclude(&mut self, changes: &mut [&mut Change], sent: Result<(), Failure>) {
+        self.outages = match sent.as_ref().map_err(Failure::exit) {
+            Err(Exit::Unavailable | Exit::Timeout) => self.outages + 1,
+            _ => 0,
+        };
+        let mut open = changes
+            .iter_mut()
+            .filter(|one| one.status == Status::Planned);
+        let Some(first) = open.next() else {
+            return;
+        };
+        match sent {
+            Ok(()) => first.status = Status::Applied,
+            Err(failure) => match pending_request(&failure) {
+                Some(id) => first.status = Status::Pending(id.to_owned()),
+                None => first.fail(failure),
+            },
+        }
+        open.for_each(|one| one.status = first.status.clone());
+    }
+
+    async fn send_batch(&mut self, batch: &mut [Change], target: &Target<'_>) {
+        let mut ready = Vec::from_iter(batch.iter_mut());
+        ready.retain_mut(|one| self.admit(one));
+        let sent = match ready.first_mut() {
+            None => return,
+            Some(one) if one.kind != Kind::Entries => Box::pin(send(one, self, target)).await,
+            Some(one) if one.is_deletion() => delete_entries(&mut ready, target).await,
+            Some(_) => {
+                let verdicts = Box::pin(triage(&ready, &[], target)).await;
+                for mut group in self.split(ready, verdicts, target) {
+                    group.retain_mut(|one| self.admit(one));
+                    if !group.is_empty() {
+                        let sent = Box::pin(self.put_entries(&mut group, target)).await;
+                        self.conclude(&mut group, sent);
+                    }
+                }
+                return;
+            }
+        };
+        self.conclude(&mut ready, sent);
+    }
+
+    /// Divides entries into requests. Those that a dry run refused are sent too, so that the denial is audited.
+    fn split<'a>(
+        &self,
+        changes: Vec<&'a mut Change>,
+        verdicts: Vec<Verdict>,
+        target: &Target<'_>,
+    ) -> Vec<Vec<&'a mut Change>> {
+        let critical = verdicts
+            .iter()
+            .filter(|one| matches!(one, Verdict::NeedsApproval));
+        let share = match target.context.args.approval.no_wait {
+            true => critical.count().div_ceil(REQUESTS_MAX),
+            // A command that waits could open only one request at a time.
+            false => usize::MAX,
+        };
+        let (mut ordinary, mut shared, mut bytes, mut groups) =
+            (Vec::new(), Vec::new(), 0, Vec::new());
+        for (change, verdict) in changes.into_iter().zip(verdicts) {
+            match verdict {
+                Verdict::Ordinary => ordinary.push(change),
+                _ if self.defers => {}
+                Verdict::Refused(_) => groups.push(vec![change]),
+                Verdict::NeedsApproval => {
+                    let size = encode(change).len();
+                    if shared.len() >= share || bytes + size > REQUEST_BYTES_MAX {
+                        groups.push(std::mem::take(&mut shared));
+                        bytes = 0;
+                    }
+                    bytes += size;
+                    shared.push(change);
+                }
+            }
+        }
+        groups.insert(0, ordinary);
+        groups.push(shared);
+        groups
+    }
+
+    async fn put_entries(
+        &mut self,
+        changes: &mut [&mut Change],
+        target: &Target<'_>,
+    ) -> Result<(), Failure> {
         let (mut client, context) = (entries::client(target.channel.clone()), target.context);
-        let (mut documents, mut updates, mut ids) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut created, mut updated, mut origin) = (Vec::new(), Vec::new(), None);
         for change in &*changes {
             match &change.action {
-                Action::CreateEntry(entry) => documents.push((**entry).clone()),
+                Action::CreateEntry(entry, prefix) => {
+                    created.push((**entry).clone());
+                    origin = Some(*prefix);
+                }
                 Action::UpdateEntry(entry, revision) => {
-                    updates.push(entry.to_wire_at_revision(*revision))
+                    updated.push(entry.to_wire_at_revision(*revision)?)
                 }
-                _ => ids.push(change.id.clone()),
+                _ => {}
             }
         }
-        if !ids.is_empty() {
-            let (deleted, end) = requests::delete(&mut client, ids).await;
-            let (deleted, rest) = (BTreeSet::from_iter(deleted), self.status(end));
-            for change in changes {
-                let is_deleted = deleted.contains(&change.id);
-                change.status = if is_deleted {
-                    Status::Applied
-                } else {
-                    rest.clone()
-                };
-            }
-            return;
-        }
-        let (verb, sent) = match updates.into_iter().collect::<Result<Vec<_>, _>>() {
-            Ok(updates) if updates.is_empty() => {
-                let origin = Some(target.ownership.origin);
-                (
-                    "create",
-                    requests::create(&mut client, &documents, origin, context).await,
-                )
-            }
-            Ok(updates) => (
-                "update",
-                Ok(requests::update(&mut client, updates, FULL_ENTRY_MASK, context).await),
-            ),
-            Err(failure) => ("update", Err(failure)),
+        let (outcomes, end) = match origin {
+            Some(_) => requests::create(&mut client, &created, origin, context).await?,
+            None => requests::update(&mut client, updated, FULL_ENTRY_MASK, context).await,
         };
-        let (outcomes, end) = sent.unwrap_or_else(|failure| (Vec::new(), Err(failure)));
-        let (mut outcomes, rest) = (outcomes.into_iter(), self.status(end));
-        for change in changes {
-            let (Some(outcome), Action::CreateEntry(entry) | Action::UpdateEntry(entry, _)) =
-                (outcomes.next(), &change.action)
-            else {
-                change.status = rest.clone();
-                continue;
-            };
-            let (requested, mut failure) = (std::slice::from_ref(&**entry), None);
-            for done in
-                requests::collect_results((vec![outcome], Ok(())), requested, verb, &mut failure)
-            {
-                change.id.clone_from(&done.id);
-                if change.verb == Verb::Create {
-                    self.entry_ids
-                        .insert(done.spiffe_id.clone(), done.id.clone());
-                }
-                self.changed.push(done);
-            }
-            change.status = self.status(failure.map_or(Ok(()), Err));
+        if end.is_ok() && outcomes.len() != changes.len() {
+            return Err(invalid_response_error(
+                "the server did not return every entry",
+            ));
         }
+        for (change, (status, stored)) in changes.iter_mut().zip(outcomes) {
+            match self.accept(change, status, stored) {
+                Ok(()) => change.status = Status::Applied,
+                Err(failure) => change.fail(failure),
+            }
+        }
+        end
     }
+
+    /// Checks the result for one entry, and replaces the requested entry with the stored one.
+    fn accept(
+        &mut self,
+        change: &mut Change,
+        mut status: Option<types::Status>,
+        stored: Option<types::Entry>,
+    ) -> Result<(), Failure> {
+        let (verb, entry) = match &mut change.action {
+            Action::CreateEntry(entry, origin) => {
+                // A simultaneous run of the same files may have created it.
+                let is_same = |one: EntryDocument| {
+                    (one.id == entry.id || one.id.starts_with(&origin.entry_id_prefix()))
+                        && (one.owner.is_empty() || one.owner == entry.owner)
+                        && !self.edited_ids.contains(&one.id)
+                        && differences(&one, entry).is_empty()
+                };
+                if stored
+                    .as_ref()
+                    .map(EntryDocument::from_wire)
+                    .is_some_and(is_same)
+                {
+                    status = None;
+                }
+                ("create", entry)
+            }
+            Action::UpdateEntry(entry, _) => ("update", entry),
+            _ => return Ok(()),
+        };
+        let (outcomes, mut failure) = ((vec![(status, stored)], Ok(())), None);
+        let stored =
+            requests::collect_results(outcomes, std::slice::from_ref(&**entry), verb, &mut failure)
+                .pop();
+        failure.map_or(Ok(()), Err)?;
+        let stored =
+            stored.ok_or_else(|| invalid_response_error("the server returned no entry"))?;
+        if stored.owner != entry.owner && change.fields.iter().any(|field| field.0 == "owner") {
+            let what = format!("the entry for {} keeps its owner", entry.spiffe_id);
+            return Err(Failure::new("MM-3836", Exit::Conflict, what)
+                .with_reason("the cluster cannot move entries until its upgrade to 0.5 is finished")
+                .with_next_step("finish the upgrade, then apply the files again"));
+        }
+        change.id.clone_from(&stored.id);
+        self.entry_ids.insert(change.key.clone(), stored.id.clone());
+        **entry = stored;
+        Ok(())
+    }
+}
+
+async fn delete_entries(changes: &mut [&mut Change], target: &Target<'_>) -> Result<(), Failure> {
+    let ids = changes.iter().map(|one| one.id.clone()).collect();
+    let (deleted, end) = requests::delete(&mut entries::client(target.channel.clone()), ids).await;
+    let deleted = BTreeSet::from_iter(deleted);
+    for change in changes.iter_mut().filter(|one| deleted.contains(&one.id)) {
+        change.status = Status::Applied;
+    }
+    end
 }
 
 /// Sends a change to an object other than an entry.
@@ -205,14 +330,12 @@ async fn send(
             change.id = grant.id.to_string();
         }
         Action::Allow {
-            secret,
-            entry_id,
-            spiffe_id,
+            secret, entry_id, ..
         } => {
-            let created = progress
-                .entry_ids
-                .get(spiffe_id)
-                .filter(|_| entry_id.is_empty());
+            let created = change
+                .needs
+                .first()
+                .and_then(|(_, key)| progress.entry_ids.get(key));
             let request = AllowEntryRequest {
                 name: secret.clone(),
                 entry_id: created.unwrap_or(entry_id).clone(),

@@ -24,8 +24,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::files::Declared;
 use super::invalid;
-use super::plan::{Action, Change, Kind, Names, Plan, Target, Values, Verb};
-use crate::command::federation::accept::warn_about_unusable_keys;
+use super::plan::{Action, Change, Kind, Names, Plan, Target, Values, Verb, inapplicable};
+use crate::command::federation::accept::{
+    expiry_warning, print_warnings, warn_about_unusable_keys,
+};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -76,8 +78,7 @@ pub async fn plan(
     target: &Target<'_>,
     plan: &mut Plan,
 ) -> Result<(), Failure> {
-    let owns_all = target.ownership.owns_all(Kind::Federations);
-    if declared.is_empty() && !owns_all {
+    if declared.is_empty() && !target.surveys(Kind::Federations) {
         return Ok(());
     }
     let existing = list_domains(target.channel.clone(), Consistency::Linearizable).await?;
@@ -96,13 +97,22 @@ pub async fn plan(
         let name = new.domain.as_str();
         names.insert(name, &file)?;
         let old = existing.iter().find(|one| one.trust_domain == name);
+        // With an endpoint, the file's bundle is needed only for the first fetch.
+        let is_needed = new.endpoint.is_none() || old.is_none_or(|old| old.fetched_at_ms == 0);
+        if let Some(bundle) = new.bundle.as_ref().filter(|_| is_needed) {
+            print_warnings(expiry_warning(bundle, target.context).as_slice());
+        }
+        let unfit = |why| inapplicable(&file, format!("federation {name}: {why}"));
         match (&new.endpoint, &new.bundle) {
-            (Some(endpoint), _) => plan_endpoint(&new, endpoint, old, plan).map_err(wrong)?,
+            (Some(endpoint), _) => {
+                if let Err(why) = plan_endpoint(&new, endpoint, old, plan) {
+                    plan.reject(Kind::Federations, Verb::Create, name, unfit(why));
+                }
+            }
             (None, None) => return Err(wrong("it needs a `url`, a `bundle` or a `bundle_file`")),
             (None, Some(_)) if old.is_some_and(|old| old.endpoint.is_some()) => {
-                return Err(wrong(
-                    "the existing federation has an endpoint. Declare its `url`, or remove the federation first",
-                ));
+                let why = "it has an endpoint. Declare its `url`, or remove the federation first";
+                plan.reject(Kind::Federations, Verb::Update, name, unfit(why));
             }
             (None, Some(bundle)) => {
                 let stored = match old.is_some_and(|old| old.has_bundle) {
@@ -117,7 +127,7 @@ pub async fn plan(
     }
     let unlisted = existing
         .iter()
-        .filter(|one| owns_all && !names.contains(&one.trust_domain));
+        .filter(|one| !names.contains(&one.trust_domain));
     let deletions = unlisted.map(|one| {
         Change::new(
             Kind::Federations,
@@ -126,7 +136,12 @@ pub async fn plan(
             Action::RemoveFederation,
         )
     });
-    plan.prune(Kind::Federations, deletions.collect(), existing.len());
+    plan.prune_exclusive(
+        Kind::Federations,
+        deletions.collect(),
+        existing.len(),
+        &target.ownership,
+    );
     Ok(())
 }
 

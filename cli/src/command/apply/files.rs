@@ -2,30 +2,52 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_identity::entry::validate_owner;
 use mintmark_identity::text::find_lookalike_character;
 use mintmark_proto::header::EntryOrigin;
+use mintmark_runtime::config::{YamlDocument, YamlError};
 use serde::Deserialize;
 
 use super::federations::FederationDocument;
-use super::invalid;
-use super::plan::{Kind, Ownership};
+use super::ownership::{Ownership, Source};
+use super::plan::Kind;
 use super::secrets::SecretDocument;
-use crate::command::entry::document::{EntryDocument, for_length, parse_entries};
+use super::{Options, invalid};
+use crate::command::entry::document::{EntryDocument, parse_entries};
 use crate::command::entry::field_formats::null_as_default;
 use crate::command::entry::syntax_errors::describe_yaml_error;
 use crate::command::grant::GrantFileEntry;
 use crate::command::issuer::IssuerDocument;
 
 /// Extensions of the files to read from a directory.
-pub const EXTENSIONS: &[&str] = &["yaml", "yml", "json"];
+const EXTENSIONS: &[&str] = &["yaml", "yml", "json"];
 
 /// Limits that abort a run that was pointed at the wrong directory. For reference, 100,000 entries take about 20 MiB.
 const PATHS_MAX: usize = 200_000;
 const DEPTH_MAX: usize = 16;
 const BYTES_MAX: u64 = 128 * 1024 * 1024;
+
+/// Keys whose default is less strict than a value, so that an unset template variable must not select it.
+const NEVER_NULL: &[&str] = &[
+    "owner",
+    "moved_to",
+    "until",
+    "review_by",
+    "scope",
+    "expires_at",
+    "entry_expiry",
+    "require_post_quantum",
+    "url",
+    "audience",
+    "keys",
+    "keys_file",
+    "policy",
+    "policy_file",
+];
 
 /// A list of values, each paired with the name of the file that declares it.
 pub type Declared<T> = Vec<(String, T)>;
@@ -35,6 +57,9 @@ pub type Declared<T> = Vec<(String, T)>;
 #[serde(default, deny_unknown_fields)]
 struct Document {
     owner: Option<String>,
+    moved_from: Option<String>,
+    moved_to: Option<String>,
+    adopt: bool,
     #[serde(deserialize_with = "null_as_default")]
     exclusive: Vec<Kind>,
     #[serde(deserialize_with = "null_as_default")]
@@ -56,112 +81,168 @@ struct Document {
 /// The content of all files.
 #[derive(Default)]
 pub struct Files {
-    owner: Option<(String, String)>,
-    exclusive: BTreeSet<Kind>,
+    pub ownership: Ownership,
+    owner_file: String,
+    /// A file that moves or adopts objects, which requires an owner.
+    moving_file: Option<String>,
     pub settings: Declared<(String, String)>,
     pub issuers: Declared<IssuerDocument>,
     pub federations: Declared<FederationDocument>,
-    pub entries: Declared<EntryDocument>,
-    pub grants: Declared<GrantFileEntry>,
+    pub entries: Vec<(Arc<Source>, EntryDocument)>,
+    pub grants: Vec<(Arc<Source>, GrantFileEntry)>,
     pub secrets: Declared<SecretDocument>,
     pub policies: Declared<String>,
 }
 
 impl Files {
-    /// If no `owner` is set, new entries are assigned the same IDs that `entry apply` would generate.
-    pub fn ownership(&self, paths: &[PathBuf]) -> Ownership {
-        let path = match &self.owner {
-            Some((_, owner)) => Some(PathBuf::from(owner)),
-            None => paths.first().and_then(|one| std::path::absolute(one).ok()),
-        };
-        Ownership {
-            origin: EntryOrigin::from_path(&path.unwrap_or_default()),
-            is_named: self.owner.is_some(),
-            exclusive: self.exclusive.clone(),
-        }
+    fn has_only_entries(&self) -> bool {
+        self.settings.is_empty()
+            && self.issuers.is_empty()
+            && self.federations.is_empty()
+            && self.grants.is_empty()
+            && self.secrets.is_empty()
+            && self.policies.is_empty()
     }
 
     /// Rejects pruning if the files do not specify an owner or do not declare any objects.
-    pub fn check_prunable(&self) -> Result<(), Failure> {
-        if self.owner.is_none() {
-            let what = "--prune needs to know which objects belong to the files";
-            return Err(Failure::new("MM-3834", Exit::Usage, what));
+    fn prepare_pruning(&mut self, options: &Options) -> Result<(), Failure> {
+        if self.ownership.name.is_none() {
+            if !options.is_entries_only {
+                let what = "--prune needs to know which objects belong to the files";
+                return Err(Failure::new("MM-3834", Exit::Usage, what));
+            }
+            self.ownership.exclusive.push(Kind::Entries);
         }
-        let counts = [
-            self.settings.len(),
-            self.issuers.len(),
-            self.federations.len(),
-            self.entries.len(),
-            self.grants.len(),
-            self.secrets.len(),
-            self.policies.len(),
-        ];
-        if counts.iter().all(|count| *count == 0) {
+        if self.has_only_entries() && self.entries.is_empty() {
             let what = "the files declare no objects, so --prune would delete everything they own";
             return Err(Failure::new("MM-3208", Exit::Usage, what));
         }
+        self.ownership.prune_scope.clone_from(&options.prune_scope);
         Ok(())
     }
 
-    fn set_owner(&mut self, file: &str, owner: String) -> Result<(), Failure> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-        if !owner.starts_with(char::is_alphanumeric) || !owner.chars().all(is_allowed) {
-            let why = "`owner` must start with a letter or digit, and contain only letters, digits, dots, hyphens \
-                 and underscores";
+    fn add_ownership(&mut self, file: &str, document: &Document) -> Result<(), Failure> {
+        let Document {
+            owner,
+            moved_from,
+            moved_to,
+            exclusive,
+            ..
+        } = document;
+        for name in [owner, moved_from, moved_to].into_iter().flatten() {
+            validate_owner(name).map_err(|error| invalid(file, format!("{name:?}: {error}")))?;
+        }
+        match (moved_from.is_some() || document.adopt, moved_to.is_some()) {
+            (true, true) => {
+                let why = "`moved_to` cannot be combined with `moved_from` or `adopt`";
+                return Err(invalid(file, why));
+            }
+            (false, false) => {}
+            _ => self.moving_file = Some(file.to_owned()),
+        }
+        if exclusive.contains(&Kind::Settings) {
+            let why = "settings are never deleted, so they cannot be `exclusive`";
             return Err(invalid(file, why));
         }
-        match self.owner.get_or_insert((file.to_owned(), owner.clone())) {
-            (other_file, other) if *other != owner => Err(invalid(
-                file,
-                format!(
-                    "its owner is {owner}, but the owner of {other_file} is {other}. Apply each owner's files \
-                     separately"
-                ),
-            )),
-            _ => Ok(()),
+        self.ownership.exclusive.extend(exclusive);
+        self.ownership.predecessors.extend(moved_from.clone());
+        match (owner, &self.ownership.name) {
+            (Some(owner), Some(other)) if owner != other => {
+                let why = format!(
+                    "its owner is {owner}, but the owner of {} is {other}. Apply each owner's files separately",
+                    self.owner_file
+                );
+                return Err(invalid(file, why));
+            }
+            (Some(_), None) => {
+                (self.ownership.name, self.owner_file) = (owner.clone(), file.to_owned())
+            }
+            _ => {}
         }
+        Ok(())
     }
 }
 
 /// Reads the given files, and the YAML and JSON files under the given directories.
-pub fn read(paths: &[PathBuf], context: &Context) -> Result<Files, Failure> {
+pub fn read(options: &Options, context: &Context) -> Result<Files, Failure> {
     let mut reader = Reader {
         context,
+        options,
         files: Files::default(),
         seen: BTreeSet::new(),
         attachments: BTreeSet::new(),
+        skipped: Vec::new(),
         bytes: 0,
     };
-    let mut found = Vec::new();
-    for path in paths {
+    let mut all = Vec::new();
+    for path in &options.paths {
         let is_repeated = reader.seen.contains(&resolved(path));
-        let before = found.len();
+        let mut found = Vec::new();
         reader.find(path, 0, &mut found)?;
-        if found.len() == before && !is_repeated {
+        if found.is_empty() && !is_repeated {
             let what = format!("{} contains no YAML or JSON file", path.display());
             return Err(Failure::new("MM-3003", Exit::Usage, what)
                 .with_next_step("specify the directory that contains the files"));
         }
+        let origin = EntryOrigin::from_path(&std::path::absolute(path).unwrap_or_default());
+        reader.files.ownership.origins.push(origin);
+        all.extend(found.into_iter().map(|path| (path, origin)));
     }
     // A JSON file that a YAML file refers to, such as a key set, is not itself configuration.
-    found.sort_by_key(|path| has_extension(path, &["json"]));
-    for path in found {
-        if !reader.attachments.contains(&resolved(&path)) {
-            let text = reader.read_text(&path)?;
-            for document in parse(&path.display().to_string(), &text)? {
-                reader.add(&path, document)?;
+    let (json, yaml): (Vec<_>, Vec<_>) =
+        all.iter().partition(|one| has_extension(&one.0, &["json"]));
+    for (path, origin) in yaml.into_iter().chain(json) {
+        if !reader.attachments.contains(&resolved(path)) {
+            let text = reader.read_text(path)?;
+            for document in parse(&path.display().to_string(), &text, options)? {
+                reader.add(path, *origin, document)?;
             }
         }
     }
-    Ok(reader.files)
+    let mut files = reader.files;
+    if let (Some(file), None) = (&files.moving_file, &files.ownership.name) {
+        return Err(invalid(
+            file,
+            "`moved_from`, `moved_to` and `adopt` require an `owner`",
+        ));
+    }
+    if options.prune {
+        files.prepare_pruning(options)?;
+        let is_unread = |path: &&PathBuf| !reader.seen.contains(&resolved(path));
+        if let (Some(path), Some(_)) =
+            (reader.skipped.iter().find(is_unread), &files.ownership.name)
+        {
+            let what = format!(
+                "{} was not searched, so --prune was refused",
+                path.display()
+            );
+            return Err(Failure::new("MM-3208", Exit::Usage, what)
+                .with_reason("it may declare more of this owner's entries")
+                .with_next_step(
+                    "pass it with another --file, or pass only the files that you mean",
+                ));
+        }
+    }
+    Ok(files)
+}
+
+/// Builds the error for an empty file or directory, whose objects would be pruned.
+fn incomplete(name: &str) -> Failure {
+    let what = format!("{name} declares nothing, so --prune was refused");
+    Failure::new("MM-3208", Exit::Usage, what)
+        .with_reason("the checkout may be incomplete, or a template may have failed")
+        .with_next_step("restore or remove it. A placeholder file needs the line `entries: []`")
 }
 
 struct Reader<'a> {
     context: &'a Context,
+    options: &'a Options,
     files: Files,
     /// Resolved paths, so that symlinks cause neither loops nor duplicates.
     seen: BTreeSet<PathBuf>,
     attachments: BTreeSet<PathBuf>,
+    /// The subdirectories that were not searched.
+    skipped: Vec<PathBuf>,
     bytes: u64,
 }
 
@@ -175,10 +256,18 @@ impl Reader<'_> {
         let listed = self.context.host.disk.list(path);
         let is_wanted = depth == 0 || has_extension(path, EXTENSIONS);
         match listed {
+            // `entry apply` does not search subdirectories.
+            Ok(_) if self.options.is_entries_only && depth > 0 => {
+                self.skipped.push(path.to_owned())
+            }
+            _ if self.options.is_entries_only && !is_wanted => {}
             Ok(mut names) if name != "-" => {
                 // Hidden files include editors' lock files, `.git`, and the internals of a mounted ConfigMap.
                 names.retain(|name| !name.starts_with('.'));
                 names.sort();
+                if names.is_empty() && depth > 0 && self.options.prune {
+                    return Err(incomplete(&name));
+                }
                 if self.seen.insert(resolved(path)) {
                     for name in names {
                         self.find(&path.join(name), depth.saturating_add(1), found)?;
@@ -235,7 +324,14 @@ impl Reader<'_> {
             .map_err(|e| e.in_file(&name))
     }
 
-    fn add(&mut self, path: &Path, mut document: Document) -> Result<(), Failure> {
+    fn add(
+        &mut self,
+        path: &Path,
+        origin: EntryOrigin,
+        mut document: Document,
+    ) -> Result<(), Failure> {
+        let name = path.display().to_string();
+        self.files.add_ownership(&name, &document)?;
         for one in &mut document.issuers {
             one.keys = self.attachment(path, "keys", (one.keys.take(), one.keys_file.take()))?;
         }
@@ -244,19 +340,7 @@ impl Reader<'_> {
             one.bundle = self.attachment(path, "bundle", given)?;
         }
         let policy = self.attachment(path, "policy", (document.policy, document.policy_file))?;
-        let (files, name) = (&mut self.files, path.display().to_string());
-        if let Some(owner) = document.owner {
-            files.set_owner(&name, owner)?;
-        }
-        if document.exclusive.contains(&Kind::Settings)
-            || document.exclusive.contains(&Kind::Secrets)
-        {
-            return Err(invalid(
-                &name,
-                "settings and secrets are never deleted, so they cannot be `exclusive`",
-            ));
-        }
-        files.exclusive.extend(document.exclusive);
+        let files = &mut self.files;
         // A template with an unset variable must not clear a setting, such as the sign-in provider.
         if let Some((key, _)) = document.settings.iter().find(|(_, value)| value.is_none()) {
             let why = format!("`{key}` has no value. To clear it, set it to \"\"");
@@ -267,10 +351,25 @@ impl Reader<'_> {
         declare(&mut files.settings, &name, settings);
         declare(&mut files.issuers, &name, document.issuers);
         declare(&mut files.federations, &name, document.federations);
-        declare(&mut files.entries, &name, document.entries);
-        declare(&mut files.grants, &name, document.grants);
+        let source = Arc::new(Source {
+            file: name.clone(),
+            origin,
+            moved_from: document.moved_from,
+            moved_to: document.moved_to,
+            adopt: document.adopt,
+        });
+        for entry in document.entries {
+            files.entries.push((Arc::clone(&source), entry));
+        }
+        for grant in document.grants {
+            files.grants.push((Arc::clone(&source), grant));
+        }
         declare(&mut files.secrets, &name, document.secrets);
         declare(&mut files.policies, &name, policy);
+        if self.options.is_entries_only && !files.has_only_entries() {
+            let why = "it declares more than entries, so it needs `mintmark apply`";
+            return Err(invalid(&name, why));
+        }
         Ok(())
     }
 }
@@ -283,37 +382,63 @@ fn resolved(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
-pub fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     let own = path.extension().unwrap_or_default();
     extensions.iter().any(|one| own.eq_ignore_ascii_case(one))
 }
 
-/// Parses a file in the `apply` format, or in any format that `entry apply` accepts.
-fn parse(name: &str, text: &str) -> Result<Vec<Document>, Failure> {
+/// Parses a file in the `apply` format, or in any format that `entry create` accepts.
+fn parse(name: &str, text: &str, options: &Options) -> Result<Vec<Document>, Failure> {
+    let parsed = match YamlDocument::parse_all(text) {
+        Ok(documents) => {
+            check_complete(name, text, &documents, options)?;
+            documents.iter().map(YamlDocument::read).collect()
+        }
+        Err(error) => Err(error),
+    };
+    let is_bare = text.contains("selector") && !text.contains("entries");
+    parsed.or_else(|error| match parse_entries(name, text) {
+        Ok(entries) => Ok(vec![Document {
+            entries,
+            ..Document::default()
+        }]),
+        Err(failure) if is_bare || (options.is_entries_only && !text.contains("owner:")) => {
+            Err(failure)
+        }
+        Err(_) => Err(invalid(name, describe(&error, text))),
+    })
+}
+
+/// Rejects the typical results of a failed template or redirection.
+fn check_complete(
+    name: &str,
+    text: &str,
+    documents: &[YamlDocument],
+    options: &Options,
+) -> Result<(), Failure> {
     if text.trim().is_empty() {
         return Err(invalid(
             name,
             "it is empty, possibly because a redirection failed",
         ));
     }
-    let parsed = serde_saphyr::from_multiple_with_options(text, for_length(text.len()));
-    parsed.or_else(|error| match parse_entries(name, text) {
-        Ok(entries) => Ok(vec![Document {
-            entries,
-            ..Document::default()
-        }]),
-        Err(failure) if text.contains("selector") && !text.contains("entries") => Err(failure),
-        Err(_) => {
-            let mut why = describe_yaml_error(&error);
-            let line = error.location().map_or(0, |place| place.line());
-            let near = (1..).zip(text.lines());
-            let mut near = near.filter(|(number, _)| line.abs_diff(*number) < 2);
-            if let Some((number, odd)) =
-                near.find_map(|(number, line)| Some((number, find_lookalike_character(line)?)))
-            {
-                why.push_str(&format!("\nline {number} has {odd}"));
-            }
-            Err(invalid(name, why))
-        }
-    })
+    if let Some((line, key)) = documents.iter().find_map(|one| one.find_null(NEVER_NULL)) {
+        let why = format!("line {line}: `{key}` has no value. Set one, or remove the key");
+        return Err(invalid(name, why));
+    }
+    match options.prune && documents.iter().all(YamlDocument::is_blank) {
+        true => Err(incomplete(name)),
+        false => Ok(()),
+    }
+}
+
+fn describe(error: &YamlError, text: &str) -> String {
+    let why = describe_yaml_error(error);
+    let mut near = (1..)
+        .zip(text.lines())
+        .filter(|(number, _)| error.line.abs_diff(*number) < 2);
+    match near.find_map(|(number, line)| Some((number, find_lookalike_character(line)?))) {
+        Some((number, odd)) => format!("{why}\nline {number} has {odd}"),
+        None => why,
+    }
 }

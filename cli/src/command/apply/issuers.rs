@@ -27,8 +27,7 @@ pub async fn plan(
     target: &Target<'_>,
     plan: &mut Plan,
 ) -> Result<(), Failure> {
-    let owns_all = target.ownership.owns_all(Kind::Issuers);
-    if declared.is_empty() && !owns_all {
+    if declared.is_empty() && !target.surveys(Kind::Issuers) {
         return Ok(());
     }
     let existing = fetch(target.channel.clone()).await?;
@@ -58,12 +57,15 @@ pub async fn plan(
             Action::PutIssuer(Box::new(request)),
         );
     }
-    let unlisted = existing
-        .iter()
-        .filter(|one| owns_all && !names.contains(&one.name));
+    let unlisted = existing.iter().filter(|one| !names.contains(&one.name));
     let deletions = unlisted
         .map(|one| Change::new(Kind::Issuers, Verb::Delete, &one.name, Action::RemoveIssuer));
-    plan.prune(Kind::Issuers, deletions.collect(), existing.len());
+    plan.prune_exclusive(
+        Kind::Issuers,
+        deletions.collect(),
+        existing.len(),
+        &target.ownership,
+    );
     Ok(())
 }
 

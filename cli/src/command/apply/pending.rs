@@ -27,7 +27,8 @@ use crate::command::request::fetch_requests;
 /// Returns the IDs of the caller's open requests, keyed by the fingerprint of each change they contain.
 pub async fn open_requests(target: &Target<'_>) -> Result<BTreeMap<String, String>, Failure> {
     let mut ids = BTreeMap::new();
-    if target.is_local() {
+    // `entry apply` waits for its own requests.
+    if target.is_local() || target.is_entries_only {
         return Ok(ids);
     }
     let now = target.context.now().unix_millis();
@@ -51,7 +52,9 @@ pub fn mark(changes: &mut [Change], requests: &BTreeMap<String, String>) {
     let mut unplanned = requests.clone();
     for change in changes {
         if let Some(id) = requests.get(&change.fingerprint) {
-            change.status = Status::Pending(id.clone());
+            if change.status == Status::Planned {
+                change.status = Status::Pending(id.clone());
+            }
             unplanned.remove(&change.fingerprint);
         }
     }

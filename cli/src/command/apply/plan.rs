@@ -1,6 +1,6 @@
 //! The list of changes needed to reconcile a cluster with the files, and the rules shared by all object kinds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use mintmark_cli_common::context::Context;
@@ -16,11 +16,12 @@ use serde::Deserialize;
 use tonic::transport::Channel;
 
 use super::invalid;
-use crate::command::entry::apply::FieldChanges;
+use super::ownership::{Claim, Ownership, Source};
+use crate::command::entry::changes::FieldChanges;
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::safeguards;
 
-/// A section of the files.
+/// A section of the files, in the order of application. A new policy comes last, so that it cannot deny the rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -48,22 +49,6 @@ impl Kind {
     }
 }
 
-/// Determines which objects are owned by the files.
-pub struct Ownership {
-    /// The prefix of the IDs of new entries and grants.
-    pub origin: EntryOrigin,
-    /// False if the origin was derived from a path name, which unrelated directories may have in common.
-    pub is_named: bool,
-    /// Kinds whose objects are all owned by the files.
-    pub exclusive: BTreeSet<Kind>,
-}
-
-impl Ownership {
-    pub fn owns_all(&self, kind: Kind) -> bool {
-        self.exclusive.contains(&kind)
-    }
-}
-
 /// The cluster that the files are applied to, and the caller who applies them.
 pub struct Target<'a> {
     pub context: &'a Context,
@@ -71,12 +56,31 @@ pub struct Target<'a> {
     pub trust_domain: TrustDomain,
     pub caller: WhoAmIResponse,
     pub ownership: Ownership,
+    /// Whether the command is `entry apply` or `entry diff`.
+    pub is_entries_only: bool,
 }
 
 impl Target<'_> {
     /// Returns true if connected through the admin socket, where no role or approval is required.
     pub fn is_local(&self) -> bool {
         self.caller.caller == "local"
+    }
+
+    /// Returns true if all of the caller's roles have a scope, as in `tenant /acme`.
+    pub fn is_scoped(&self) -> bool {
+        self.caller.roles.iter().all(|role| role.contains(" /"))
+    }
+
+    /// Returns false for tenants and developers, who cannot list grants or federations, nor have created any.
+    pub fn reads_everything(&self) -> bool {
+        let is_limited =
+            |role: &String| role.contains(" /") || role == "tenant" || role == "developer";
+        !self.caller.roles.iter().all(is_limited)
+    }
+
+    /// Returns true if the objects of a kind must be listed even if the files declare none.
+    pub fn surveys(&self, kind: Kind) -> bool {
+        self.ownership.owns_all(kind) || (self.ownership.name.is_some() && self.reads_everything())
     }
 }
 
@@ -87,7 +91,7 @@ pub enum Action {
     CreateFederation(Box<types::FederationRelationship>),
     UpdateFederation(Box<types::FederationRelationship>),
     PutBundle(Box<types::Bundle>),
-    CreateEntry(Box<EntryDocument>),
+    CreateEntry(Box<EntryDocument>, EntryOrigin),
     /// Updates an entry at the expected revision.
     UpdateEntry(Box<EntryDocument>, i64),
     PutGrant(Box<Grant>),
@@ -103,10 +107,12 @@ pub enum Action {
     },
     /// Removes the policy if the text is empty.
     Policy(String),
-    DeleteEntry,
+    DeleteEntry(Box<EntryDocument>),
     EndGrant(GrantId),
     RemoveIssuer,
     RemoveFederation,
+    /// The change was rejected during planning.
+    None,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,9 +143,13 @@ pub struct Change {
     pub action: Action,
     /// Fingerprint used to match this change to an approval request for the same change.
     pub fingerprint: String,
-    /// Objects that must exist first.
+    /// Identifies the change in `needs`. It differs from the name if that is not unique.
+    pub key: String,
+    /// Changes that must have been applied first, if the plan contains them.
     pub needs: Vec<(Kind, String)>,
     pub status: Status,
+    /// The error behind `Status::Failed`. If a whole batch fails, only one of its changes has the error.
+    pub failure: Option<Failure>,
 }
 
 impl Change {
@@ -155,16 +165,49 @@ impl Change {
     }
 
     pub fn new(kind: Kind, verb: Verb, name: impl Into<String>, action: Action) -> Self {
+        let name = name.into();
         Self {
             kind,
             verb,
-            name: name.into(),
+            key: name.clone(),
+            name,
+            failure: None,
             id: String::new(),
             fields: FieldChanges::new(),
             action,
             fingerprint: String::new(),
             needs: Vec::new(),
             status: Status::Planned,
+        }
+    }
+
+    pub fn fail(&mut self, failure: Failure) {
+        self.status = Status::Failed(match failure.reason() {
+            "" => failure.message().to_owned(),
+            reason => reason.to_owned(),
+        });
+        self.failure = Some(failure);
+    }
+
+    /// Returns the entry that is created, updated or deleted.
+    pub fn entry(&self) -> Option<&EntryDocument> {
+        match &self.action {
+            Action::CreateEntry(entry, _)
+            | Action::UpdateEntry(entry, _)
+            | Action::DeleteEntry(entry) => Some(entry),
+            _ => None,
+        }
+    }
+
+    /// Returns the position of the change in a run.
+    ///
+    /// Access to secrets is withdrawn first, so that an updated entry cannot carry it to other processes. Other
+    /// deletions come last and in reverse order, so that nothing is deleted before the objects that refer to it.
+    pub fn rank(&self) -> (u8, u8, bool) {
+        match (self.kind, self.verb) {
+            (Kind::Secrets, Verb::Delete) => (0, 0, false),
+            (kind, Verb::Delete) => (2, u8::MAX - kind as u8, false),
+            (kind, verb) => (1, kind as u8, verb == Verb::Update),
         }
     }
 
@@ -180,17 +223,38 @@ pub fn fingerprint(kind: Kind, values: &Values) -> String {
     format!("{kind:?} {values:?}")
 }
 
+/// Why an object is reported although it is not changed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Concern {
+    /// It is no longer in the files, and `--prune` would delete it.
+    Unpruned,
+    /// It is not in the files, and `--prune` would not delete it.
+    Undeclared,
+    /// It is in the files, but would not be pruned after its removal from them.
+    Unowned,
+    /// Its new owner has not taken it over yet.
+    Moving,
+}
+
+pub struct Notice {
+    pub concern: Concern,
+    pub kind: Kind,
+    pub name: String,
+    pub id: String,
+}
+
 #[derive(Default)]
 pub struct Plan {
     pub changes: Vec<Change>,
     pub unchanged: usize,
-    /// Number of objects that `--prune` would have deleted. Set only when the flag was not passed.
-    pub unpruned: usize,
+    pub notices: Vec<Notice>,
+    /// Undeclared entries that give the identity of a created or updated entry to other processes.
+    pub kept: Vec<EntryDocument>,
     /// The first error that prevents the files from being applied even though they are valid. A dry run still shows the
     /// changes.
     pub refusal: Option<Failure>,
     pub prunes: bool,
-    prune_max: Option<usize>,
+    pub prune_max: Option<usize>,
 }
 
 impl Plan {
@@ -233,7 +297,9 @@ impl Plan {
     /// Adds the deletions for one kind. `owned` is the number of objects of that kind owned by the files.
     pub fn prune(&mut self, kind: Kind, deletions: Vec<Change>, owned: usize) {
         if !self.prunes {
-            self.unpruned += deletions.len();
+            for one in deletions {
+                self.report(Concern::Unpruned, kind, &one.name, &one.id);
+            }
             return;
         }
         self.refuse(safeguards::too_many(
@@ -245,9 +311,69 @@ impl Plan {
         self.changes.extend(deletions);
     }
 
+    /// Prunes objects that have no owner of their own if their kind is exclusive, and otherwise reports them.
+    pub fn prune_exclusive(
+        &mut self,
+        kind: Kind,
+        deletions: Vec<Change>,
+        all: usize,
+        ownership: &Ownership,
+    ) {
+        if ownership.owns_all(kind) {
+            self.prune(kind, deletions, all);
+        } else if ownership.name.is_some() {
+            for one in deletions {
+                self.report(Concern::Undeclared, kind, &one.name, "");
+            }
+        }
+    }
+
+    pub fn report(&mut self, concern: Concern, kind: Kind, name: &str, id: &str) {
+        self.notices.push(Notice {
+            concern,
+            kind,
+            name: name.to_owned(),
+            id: id.to_owned(),
+        });
+    }
+
+    /// Adds a change that has already failed. The other changes are still applied.
+    pub fn reject(&mut self, kind: Kind, verb: Verb, name: &str, failure: Failure) {
+        let mut change = Change::new(kind, verb, name, Action::None);
+        change.fail(failure);
+        self.changes.push(change);
+    }
+
+    /// Prevents the whole run.
     pub fn refuse(&mut self, refusal: Option<Failure>) {
         self.refusal = self.refusal.take().or(refusal);
     }
+}
+
+/// Returns the reason to report a declared object, if any.
+pub fn concern_about(
+    kind: Kind,
+    claim: Claim,
+    source: &Source,
+    ownership: &Ownership,
+) -> Option<Concern> {
+    match claim {
+        Claim::Own if source.moved_to.is_some() => Some(Concern::Moving),
+        Claim::Borrow if ownership.name.is_some() && !ownership.owns_all(kind) => {
+            Some(Concern::Unowned)
+        }
+        _ => None,
+    }
+}
+
+/// Builds the error for a valid declaration that does not fit the cluster's current state.
+pub fn inapplicable(file: &str, reason: String) -> Failure {
+    Failure::new(
+        "MM-3832",
+        Exit::Failure,
+        format!("cannot apply part of {file}"),
+    )
+    .with_reason(reason)
 }
 
 /// The names declared so far, each with its file.

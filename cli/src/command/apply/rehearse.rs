@@ -6,13 +6,15 @@ use mintmark_proto::mintmark::cluster::v1::OtherChange;
 use mintmark_proto::mintmark::cluster::v1::other_change::{Change as Tried, Stage};
 use mintmark_proto::mintmark::raft::v1::{self as raft, command::Body};
 
-use super::execute::Progress;
+use super::execute::{Progress, is_batch};
 use super::plan::{Action, Change, Kind, Status, Target, Verb};
+use super::triage::{Verdict, triage};
 use crate::command::entry::dry_run;
 use crate::command::entry::warnings::{Outlook, print_warnings_with};
 
 /// Marks the changes that would fail or be skipped in `execute`, and prints the warnings it would produce.
 pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(), Failure> {
+    Box::pin(reject_separately(changes, target)).await;
     let federations = |verb| {
         let is_wanted = |one: &&Change| (one.kind, one.verb) == (Kind::Federations, verb);
         Vec::from_iter(changes.iter().filter(is_wanted).map(|one| one.name.clone()))
@@ -22,11 +24,13 @@ pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(),
     let (mut created, mut updated, mut deleted) = (Vec::new(), Vec::new(), Vec::new());
     let (mut entry_places, mut others) = (Vec::new(), Vec::new());
     let planned = changes.iter().enumerate();
-    for (place, change) in planned.filter(|(_, one)| one.status == Status::Planned) {
+    for (place, change) in
+        planned.filter(|(_, one)| one.status == Status::Planned && one.failure.is_none())
+    {
         match &change.action {
-            Action::CreateEntry(entry) => created.push((**entry).clone()),
+            Action::CreateEntry(entry, _) => created.push((**entry).clone()),
             Action::UpdateEntry(entry, revision) => updated.push(((**entry).clone(), *revision)),
-            Action::DeleteEntry => deleted.push(change.id.clone()),
+            Action::DeleteEntry(_) => deleted.push(change.id.clone()),
             _ => others.extend(other_change(change).map(|other| (place, other))),
         }
         entry_places.extend((change.kind == Kind::Entries).then_some(place));
@@ -59,26 +63,45 @@ pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(),
     }
     let mut progress = Progress::default();
     for (change, refusal) in changes.iter_mut().zip(refusals) {
-        if change.status == Status::Planned {
-            change.status = match (progress.obstacle(change), refusal) {
-                (Some(reason), _) => Status::Skipped(reason),
-                (None, Some(failure)) => progress.status(Err(failure)),
-                (None, None) => Status::Planned,
-            };
+        let refusal =
+            refusal.or_else(|| change.failure.take_if(|_| change.status == Status::Planned));
+        if progress.admit(change)
+            && let Some(failure) = refusal
+        {
+            change.fail(failure);
         }
-        if change.status != Status::Planned {
-            progress.record_missing(change);
-        } else if let Action::CreateEntry(entry) | Action::UpdateEntry(entry, _) = &change.action {
-            progress.changed.push((**entry).clone());
-        }
+        progress.record(std::slice::from_ref(change), |status| {
+            *status != Status::Planned
+        });
     }
     let outlook = Outlook {
         added_federations,
         removed_federations,
         agents: checked.agents,
     };
-    print_warnings_with(&progress.changed, &outlook, target.context).await;
+    print_warnings_with(&super::stored_entries(changes), &outlook, target.context).await;
     Ok(())
+}
+
+/// Sets `failure` for the entries that would fail the dry run of all others. `execute` sends them separately too.
+async fn reject_separately(changes: &mut [Change], target: &Target<'_>) {
+    let earlier = changes
+        .iter()
+        .filter(|one| one.status == Status::Planned)
+        .filter_map(other_change);
+    let earlier = Vec::from_iter(earlier.filter(|one| one.stage() == Stage::First));
+    for batch in changes.chunk_by_mut(is_batch) {
+        let mut batch = Vec::from_iter(batch);
+        batch.retain(|one| {
+            one.kind == Kind::Entries && !one.is_deletion() && one.status == Status::Planned
+        });
+        let verdicts = triage(&batch, &earlier, target).await;
+        for (change, verdict) in batch.into_iter().zip(verdicts) {
+            if let Verdict::Refused(failure) = verdict {
+                change.failure = Some(failure);
+            }
+        }
+    }
 }
 
 fn other_change(change: &Change) -> Option<OtherChange> {
@@ -120,10 +143,14 @@ fn other_change(change: &Change) -> Option<OtherChange> {
             trust_domain: name,
             ..raft::RemoveFederation::default()
         })),
-        Action::CreateEntry(_) | Action::UpdateEntry(..) | Action::DeleteEntry => return None,
+        Action::CreateEntry(..)
+        | Action::UpdateEntry(..)
+        | Action::DeleteEntry(_)
+        | Action::None => return None,
     };
     let stage = match (change.kind < Kind::Entries, change.is_deletion()) {
         (true, false) => Stage::First,
+        (_, true) if change.kind == Kind::Secrets => Stage::First,
         (true, true) => Stage::Last,
         (false, _) => Stage::AfterUpdates,
     };

@@ -7,11 +7,12 @@ use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_client::approvals::PENDING;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 
-use super::plan::{Change, Kind, Plan, Status, Verb};
+use super::plan::{Change, Concern, Kind, Plan, Status, Verb};
 use super::settings::file_key;
 
-fn verb_name(verb: Verb) -> &'static str {
+pub fn verb_name(verb: Verb) -> &'static str {
     match verb {
         Verb::Create => "create",
         Verb::Update => "update",
@@ -95,6 +96,21 @@ fn count(plan: &Plan, status: &str) -> usize {
         .count()
 }
 
+fn unpruned(plan: &Plan) -> usize {
+    plan.notices
+        .iter()
+        .filter(|one| one.concern == Concern::Unpruned)
+        .count()
+}
+
+pub fn notices(plan: &Plan) -> Vec<Record> {
+    let records = plan.notices.iter().map(|one| {
+        let [concern, ..] = one.concern.texts();
+        record! { "concern": concern; "kind": one.kind.nouns().0; "name": one.name; "id": one.id => omit_empty }
+    });
+    records.collect()
+}
+
 fn summary(plan: &Plan) -> String {
     let counts = ["planned", "applied", "pending", "failed", "skipped"]
         .map(|status| (count(plan, status), status));
@@ -106,19 +122,23 @@ fn summary(plan: &Plan) -> String {
         parts.push("nothing to change".to_owned());
     }
     parts.push(format!("{} unchanged", plan.unchanged));
-    if plan.unpruned > 0 {
-        parts.push(format!("{} not pruned", plan.unpruned));
+    if unpruned(plan) > 0 {
+        parts.push(format!("{} not pruned", unpruned(plan)));
     }
     parts.join(", ")
 }
 
 pub fn print(plan: &Plan, dry_run: bool, context: &Context) -> Result<(), Failure> {
+    for failure in plan.changes.iter().filter_map(|one| one.failure.as_ref()) {
+        print_note(&failure.to_string());
+    }
     if context.output.is_machine_readable() {
         return context.output.print_record(&record! {
             "dry_run": dry_run;
             "changes": Vec::from_iter(plan.changes.iter().map(describe));
             "unchanged": plan.unchanged;
-            "unpruned": plan.unpruned;
+            "unpruned": unpruned(plan);
+            "notices": notices(plan);
         });
     }
     let text: String = plan.changes.iter().map(lines).collect();

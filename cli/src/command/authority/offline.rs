@@ -11,7 +11,9 @@ use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
+use mintmark_doctor::checks::entry_names::check_constraints;
 use mintmark_identity::pem;
+use mintmark_proto::convert::name_rules::name_rules;
 use mintmark_proto::mintmark::offlineca::v1 as wire;
 use mintmark_proto::mintmark::offlineca::v1::offline_ca_client::OfflineCaClient;
 use tonic::transport::Channel;
@@ -27,7 +29,7 @@ pub struct CsrArgs {
 /// Arguments of `mintmark authority import`.
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// The certificate and any intermediate CA certificates, in any order: PEM, or one DER certificate per file.
+    /// The certificate and any intermediate CA certificates, in any order: PEM, DER or a PKCS#7 chain (.p7b).
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Import even if a server was removed or a backup was restored after the CSR was created, except after a compromise.
@@ -60,16 +62,25 @@ pub async fn print_csr(channel: Channel, args: &CsrArgs, context: &Context) -> R
 pub async fn import(channel: Channel, args: &ImportArgs, context: &Context) -> Result<(), Failure> {
     let mut certificates = Vec::new();
     for file in &args.files {
-        let read = read_certificates(file, context)?;
-        certificates.extend(read.iter().map(|der| der.to_vec()));
+        for der in read_certificates(file, context)? {
+            // A chain usually repeats the certificate, and servers limit their number.
+            let der = der.to_vec();
+            if !certificates.contains(&der) {
+                certificates.push(der);
+            }
+        }
     }
     let asked = wire::ImportChainRequest {
         certificates,
         allow_exposed_key: args.allow_exposed_key,
     };
-    let mut client = OfflineCaClient::new(channel);
+    let mut client = OfflineCaClient::new(channel.clone());
     let call = async |asked| client.import_chain(asked).await;
     let done = send_with_approval(context, "import the certificate", asked, call).await?;
+    let rules = name_rules(done.authority.as_ref());
+    for finding in check_constraints(channel, &rules).await {
+        print_note(&finding.text());
+    }
     let next = |_: &_| {
         "it becomes active when all agents trust it: see `mintmark authority list`. Take a backup now, because\n\
          only the cluster has its key"

@@ -10,6 +10,8 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_governance::token_issuer::describe_unlikely_selector;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::svid::x509::LeafSubject;
+use mintmark_identity::svid::x509::names::describe_ip_address;
 
 use super::document::EntryDocument;
 
@@ -58,11 +60,30 @@ pub fn print_advice(entries: &[EntryDocument]) {
     for warning in entries
         .iter()
         .filter_map(open_to_all)
+        .chain(entries.iter().filter_map(doubtful_dns_name))
         .chain(of_spire(entries))
         .chain(unlikely_token_selectors(entries))
     {
         print_note(&warning);
     }
+}
+
+fn doubtful_dns_name(entry: &EntryDocument) -> Option<String> {
+    let address =
+        describe_ip_address(&entry.dns_names).map(|problem| format!("{problem}; use a host name"));
+    let problem = address.or_else(|| describe_missing_common_name(&entry.dns_names))?;
+    Some(format!("warning: {}: {problem}", entry.spiffe_id))
+}
+
+/// Describes a first DNS name that does not become the common name, by which some databases identify a client.
+pub fn describe_missing_common_name(dns_names: &[String]) -> Option<String> {
+    let first = dns_names.first()?;
+    (LeafSubject::for_dns_names(dns_names) == LeafSubject::default()).then(|| {
+        format!(
+            "the certificate has no common name, because {first} is longer than 64 characters; if you need one, \
+             list a shorter DNS name first"
+        )
+    })
 }
 
 fn unlikely_token_selectors(entries: &[EntryDocument]) -> BTreeSet<String> {

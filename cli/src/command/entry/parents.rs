@@ -99,9 +99,9 @@ pub async fn warn_about_unknown_parents(
     let Ok(channel) = context.args.connect_server(&context.host).await else {
         return;
     };
-    let names = node_names(&channel).await;
+    let nodes = fetch_nodes(&channel).await;
     for parent in unserved {
-        print_note(&warning(parent, &names));
+        print_note(&warning(parent, &nodes));
     }
 }
 
@@ -113,19 +113,44 @@ fn by_parent(entries: &[EntryDocument]) -> BTreeMap<&str, &EntryDocument> {
     served.map(|entry| (&*entry.parent_id, entry)).collect()
 }
 
-fn warning(parent: &str, names: &[String]) -> String {
-    let advice = match meant(parent, names) {
-        Some(name) if name == parent => {
-            "its agent is banned or offline; run `mintmark doctor` for the next step".to_owned()
+/// An attested node. Entries can use its ID or one of its names as their parent.
+struct Node {
+    id: String,
+    names: Vec<String>,
+    is_banned: bool,
+}
+
+impl Node {
+    fn explain_unserved_entry(&self) -> String {
+        let path = self.id.split_once("/spire/agent/k8s_psat/");
+        match path.and_then(|(_, rest)| rest.split_once('/')) {
+            _ if self.is_banned => "its agent is banned; see `mintmark agent list`".to_owned(),
+            Some((cluster, _)) => format!(
+                "the nodes of a connected cluster obtain only the identities that are assigned to it; check \
+                 `mintmark kubernetes show {cluster}`"
+            ),
+            None => "run `mintmark doctor` for the next step".to_owned(),
         }
-        Some(name) => format!("did you mean {name}?"),
-        None => "see `mintmark agent list` for the existing agents".to_owned(),
+    }
+}
+
+fn warning(parent: &str, nodes: &[Node]) -> String {
+    let is_parent =
+        |node: &&Node| node.id == parent || node.names.iter().any(|name| name == parent);
+    let own = nodes
+        .iter()
+        .filter(is_parent)
+        .min_by_key(|node| node.is_banned);
+    let names: Vec<_> = nodes.iter().flat_map(|node| node.names.clone()).collect();
+    let advice = match (own, meant(parent, &names)) {
+        (Some(node), _) => node.explain_unserved_entry(),
+        (None, Some(name)) => format!("did you mean {name}?"),
+        (None, None) => "see `mintmark agent list` for the existing agents".to_owned(),
     };
     format!("warning: no agent serves entries with the parent {parent} yet: {advice}")
 }
 
-/// Returns the node names that entries can use as their parent.
-async fn node_names(channel: &Channel) -> Vec<String> {
+async fn fetch_nodes(channel: &Channel) -> Vec<Node> {
     let mut client =
         AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = ListAgentsRequest {
@@ -137,8 +162,16 @@ async fn node_names(channel: &Channel) -> Vec<String> {
     };
     let agents = listed.into_inner().agents;
     let ids = agents.iter().filter_map(|agent| agent.id.as_ref());
-    let sights = fetch_agent_presence(channel, ids.map(spiffe_id_from_wire).collect()).await;
-    sights.into_values().flat_map(|sight| sight.names).collect()
+    let mut sights = fetch_agent_presence(channel, ids.map(spiffe_id_from_wire).collect()).await;
+    let nodes = agents.iter().filter_map(|agent| {
+        let id = spiffe_id_from_wire(agent.id.as_ref()?);
+        Some(Node {
+            names: sights.remove(&id).unwrap_or_default().names,
+            is_banned: agent.banned,
+            id,
+        })
+    });
+    nodes.collect()
 }
 
 /// Returns the name most similar to `parent`. If there is only one name, it is always returned.
@@ -152,6 +185,27 @@ fn meant<'a>(parent: &str, names: &'a [String]) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_assignment_is_not_reported_as_a_ban() {
+        let (id, name) = (
+            "spiffe://demo.test/spire/agent/k8s_psat/east/n1",
+            "spiffe://demo.test/east",
+        );
+        let node = |is_banned| Node {
+            id: id.to_owned(),
+            names: vec![name.to_owned()],
+            is_banned,
+        };
+        for parent in [id, name] {
+            assert!(warning(parent, &[node(true)]).contains("is banned"));
+            let text = warning(parent, &[node(true), node(false)]);
+            assert!(
+                text.contains("kubernetes show east") && !text.contains("banned"),
+                "{text}"
+            );
+        }
+    }
 
     #[test]
     fn the_node_that_was_probably_meant_is_named() {

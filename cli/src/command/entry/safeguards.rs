@@ -4,39 +4,17 @@
 
 use mintmark_client::failure::{Exit, Failure};
 
-use super::changes::{EntryChanges, EntryUpdate};
+use super::document::EntryDocument;
 
 /// Number of entries that --prune may always delete by default, so that routine changes work in small clusters.
 const PRUNE_LIMIT_FLOOR: usize = 10;
 /// Divisor for the default --prune limit, which is a fraction of the eligible entries. A truncated file would exceed
 /// this limit.
 const PRUNE_LIMIT_DIVISOR: usize = 4;
-/// Returns the reason to reject the changes, if any.
-pub fn find_unsafe_change(changes: &EntryChanges, prune_max: Option<usize>) -> Option<Failure> {
-    changes
-        .update
-        .iter()
-        .find(|one| one.is_stale())
-        .map(stale)
-        .or_else(|| {
-            too_many(
-                "entries",
-                changes.delete.len(),
-                changes.prunable_count,
-                prune_max,
-            )
-        })
-}
 
 /// Builds the error for a file that would overwrite a later change.
-pub fn stale(update: &EntryUpdate) -> Failure {
-    let EntryUpdate {
-        entry,
-        expected_revision,
-        revision,
-        ..
-    } = update;
-    let id = &entry.id;
+pub fn stale(entry: &EntryDocument, expected_revision: i64) -> Failure {
+    let EntryDocument { id, revision, .. } = entry;
     let what = format!(
         "the entry for {} was changed after the file was written, so nothing was applied",
         entry.spiffe_id
@@ -67,18 +45,10 @@ pub fn too_many(kind: &str, count: usize, all: usize, allowed: Option<usize>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::entry::document::EntryDocument;
 
     #[test]
     fn usual_deletions_pass_and_a_file_that_was_cut_off_does_not() {
-        let refused = |count, all, allowed| {
-            let changes = EntryChanges {
-                delete: vec![EntryDocument::default(); count],
-                prunable_count: all,
-                ..EntryChanges::default()
-            };
-            find_unsafe_change(&changes, allowed).is_some()
-        };
+        let refused = |count, all, allowed| too_many("entries", count, all, allowed).is_some();
         for (count, all, is_refused) in [
             (0, 0, false),
             (1, 2, false),

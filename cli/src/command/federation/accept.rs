@@ -14,6 +14,7 @@ use mintmark_identity::bundle::Bundle;
 use mintmark_identity::bundle::document::SkippedKey;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::partner_bundle::{is_trust_problem, parse_bundle};
+use mintmark_identity::svid::x509::usability::check_bundle;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::convert::federation::relationship_to_spire;
@@ -247,7 +248,17 @@ pub fn warn_about_unusable_keys(source: &str, bundle: &Bundle, skipped: &[Skippe
     }
 }
 
-pub(super) fn print_warnings(warnings: &[String]) {
+pub fn expiry_warning(bundle: &Bundle, context: &Context) -> Option<String> {
+    let (domain, problem) = (
+        &bundle.trust_domain,
+        check_bundle(bundle, context.now()).err()?,
+    );
+    Some(format!(
+        "in the given bundle of {domain}, {problem}; ask its operators for the current one"
+    ))
+}
+
+pub fn print_warnings(warnings: &[String]) {
     for warning in warnings {
         print_note(&format!("warning: {warning}"));
     }
@@ -262,6 +273,7 @@ pub async fn run(
 ) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
     let (endpoint, bundle) = args.partner(&mut warnings, context)?;
+    warnings.extend(bundle.as_ref().and_then(|one| expiry_warning(one, context)));
     print_warnings(&warnings);
     federate(args, has_endpoint, endpoint, bundle, channel, context).await?;
     Ok(warnings)

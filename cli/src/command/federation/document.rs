@@ -13,6 +13,7 @@ pub fn describe(domain: &wire::Domain) -> Record {
         // The last bundle is still trusted.
         (true, true) => "failing",
         _ if domain.x509_authorities == 0 && domain.jwt_authorities == 0 => "no keys",
+        _ if !domain.expiry_problem.is_empty() => "expired",
         _ if !domain.dropped_keys.is_empty() => "keys dropped",
         _ => "ok",
     };
@@ -46,6 +47,7 @@ pub fn describe(domain: &wire::Domain) -> Record {
         "fetched_at": time(domain.fetched_at_ms) => optional, column("LAST ANSWER"), label("last answer");
         "failing_since": failing_since => optional;
         "problem": domain.problem => omit_empty, wide("PROBLEM"), or(dropped_key);
+        "expiry_problem": domain.expiry_problem => omit_empty, optional_label("expiry");
         "dropped_keys": domain.dropped_keys => omit_empty;
         "entries": domain.entries => column("ENTRIES"), label("entries");
     };

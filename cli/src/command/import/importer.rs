@@ -1,7 +1,6 @@
 //! Imports SPIRE's federations and entries.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use mintmark_cli_common::bundle::fetch_foreign_bundle;
 use mintmark_cli_common::context::Context;
@@ -16,7 +15,6 @@ use mintmark_identity::federation::EndpointUrl;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{DurationText, longest_svid_ttl};
 use mintmark_proto::convert::federation::endpoint_from_spire;
-use mintmark_proto::header::EntryOrigin;
 use mintmark_proto::mintmark::cluster::v1::other_change::Change;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::entry::list_entries_request::Filter;
@@ -28,7 +26,7 @@ use tonic::transport::Channel;
 use super::report::{ImportReport, shortened};
 use super::skip_reasons::entry_skip_reason;
 use super::source::SpireRecords;
-use crate::command::entry::changes::{DesiredEntry, EntryChanges};
+use crate::command::entry::changes::{differences, find_existing};
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::{advice, dry_run, lifetimes, requests};
 use crate::command::federation::accept;
@@ -157,18 +155,25 @@ impl Importer<'_> {
         let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let existing =
             requests::list(&mut client, Filter::default(), Consistency::Linearizable).await?;
-        let changes = EntryChanges::between(wanted, existing, None, now);
-        report.unchanged += changes.unchanged;
-        for update in &changes.update {
-            let fields = update.fields.iter();
+        let found = find_existing(&Vec::from_iter(&wanted), &existing);
+        let mut new = Vec::new();
+        for (entry, old) in wanted.into_iter().zip(found) {
+            let Some(old) = old else {
+                new.push(entry);
+                continue;
+            };
+            let fields = differences(old, &entry).into_iter();
             let fields = fields.map(|(name, here, there)| format!("{name}: {here} → {there}"));
-            let fields = fields.collect::<Vec<_>>().join(", ");
-            report.record_conflict(format!(
-                "{} {}: {fields}",
-                update.entry.spiffe_id, update.entry.id
-            ));
+            match &*fields.collect::<Vec<_>>().join(", ") {
+                "" => report.unchanged += 1,
+                fields => {
+                    report.record_conflict(format!("{} {}: {fields}", entry.spiffe_id, old.id))
+                }
+            }
         }
-        let new = changes.create.into_iter().map(|one| one.entry);
+        let new = new
+            .into_iter()
+            .filter(|one| !one.expires_at.has_passed(now));
         // Skip admin entries unless they are allowed, because the servers would reject them and the import would fail.
         let (new, admins): (Vec<_>, Vec<_>) = new.partition(|one| self.allow_roles || !one.admin);
         for entry in admins {
@@ -236,8 +241,7 @@ fn importable(
     domain: &TrustDomain,
     now: Timestamp,
     report: &mut ImportReport,
-) -> Vec<DesiredEntry> {
-    let origin = EntryOrigin::from_path(Path::new("spire"));
+) -> Vec<EntryDocument> {
     let mut wanted = Vec::new();
     let mut seen = BTreeSet::new();
     for entry in entries {
@@ -261,12 +265,7 @@ fn importable(
             report.record_skipped(entry.spiffe_id, why);
             continue;
         }
-        wanted.push(DesiredEntry {
-            source_file: "SPIRE".to_owned(),
-            origin,
-            revision: 0,
-            entry: EntryDocument::from_wire(&wire),
-        });
+        wanted.push(EntryDocument::from_wire(&wire));
     }
     wanted
 }

@@ -7,7 +7,9 @@ use mintmark_client::notice::to_one_line;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, Obstacle};
+use mintmark_proto::mintmark::raft::v1::CommandResult;
 use mintmark_records::request_text::describe_request;
+use prost::Message as _;
 
 pub fn describe(request: &ActionRequest) -> Record {
     let state = state_name(request);
@@ -42,8 +44,25 @@ pub fn describe(request: &ActionRequest) -> Record {
         _: due_at.filter(|_| is_open).map(|due| format!("at {due}, unless denied")) => optional_label("done by itself");
         _: confirm_by.map(|end| format!("by {end}")) => optional_label("to be confirmed");
         "ended_by": request.ended_by => omit_empty, optional_label("denied by"), names;
+        "failure": failure_reason(request) => optional, optional_label("failed because");
         "emergency": request.emergency;
     }
+}
+
+/// Returns the reason why the cluster refused an approved action.
+pub fn failure_reason(request: &ActionRequest) -> Option<String> {
+    if request.state() != RequestState::Failed {
+        return None;
+    }
+    let result = CommandResult::decode(&*request.result).ok()?;
+    let mut details = result
+        .items
+        .iter()
+        .map(|item| &item.detail)
+        .chain([&result.detail]);
+    details
+        .find(|detail| !detail.is_empty())
+        .map(|detail| to_one_line(detail))
 }
 
 /// Describes a request. If one of `obstacles` applies to the request, the description includes the reason why it cannot
@@ -102,6 +121,21 @@ pub fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_request_shows_the_refusal() {
+        let result = CommandResult {
+            detail: "too late".to_owned(),
+            ..CommandResult::default()
+        };
+        let mut request = ActionRequest {
+            result: result.encode_to_vec(),
+            ..ActionRequest::default()
+        };
+        assert_eq!(failure_reason(&request), None);
+        request.set_state(RequestState::Failed);
+        assert_eq!(failure_reason(&request).unwrap(), "too late");
+    }
 
     #[test]
     fn a_request_that_this_version_does_not_know_is_not_shown_as_something_else() {

@@ -32,6 +32,7 @@ pub async fn run(args: EkArgs, context: &Context) -> Result<(), Failure> {
         device: args.device,
         key_type: args.key_type,
         endorsement_password_file: args.endorsement_password_file,
+        ek_certificate_path: None,
     };
     let evidence = Tpm::new(&context.host, settings).evidence().await;
     let evidence = evidence.map_err(|error| {

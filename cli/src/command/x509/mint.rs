@@ -8,15 +8,18 @@ use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_cli_common::{bundle, record};
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::KeyType;
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::pem;
+use mintmark_identity::svid::x509::names::describe_ip_address;
 use mintmark_proto::spire::svid as wire;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_runtime::csr::signing_request;
 
 use super::minted_ttl::warn_if_shortened;
+use crate::command::entry::advice::describe_missing_common_name;
 
 pub async fn run(
     id: &str,
@@ -31,6 +34,13 @@ pub async fn run(
     let unusable = |e: &dyn std::error::Error| {
         Failure::new("MM-3425", Exit::Usage, "cannot create the CSR").with_cause(e)
     };
+    if let Some(problem) = describe_ip_address(&dns_names) {
+        let failure = Failure::new("MM-3425", Exit::Usage, "cannot create the CSR");
+        return Err(failure
+            .with_reason(problem)
+            .with_next_step("use a host name"));
+    }
+    let no_common_name = describe_missing_common_name(&dns_names);
     let key = SigningKey::generate(key_type.algorithm()).map_err(|e| unusable(&e))?;
     let pkcs8 = key.to_pkcs8().map_err(|e| unusable(&e))?;
     let csr = signing_request(&key, Some(id), dns_names).map_err(|e| unusable(&e))?;
@@ -49,7 +59,8 @@ pub async fn run(
             "the server's response contains no SVID",
         )
     })?;
-    let warnings = warn_if_shortened(ttl, svid.expires_at, context).await;
+    let mut warnings = warn_if_shortened(ttl, svid.expires_at, context).await;
+    warnings.extend(no_common_name.inspect(|text| print_note(&format!("warning: {text}"))));
     let bundle = bundle::fetch_bundle(channel).await?;
     let chain = pem::encode_certificates(&svid.cert_chain);
     let key = pem::encode(pem::PRIVATE_KEY_LABEL, &pkcs8);

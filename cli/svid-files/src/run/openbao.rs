@@ -24,6 +24,7 @@ use mintmark_runtime::environment::Environment;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::http::vault::{VaultApi, response_messages};
 use mintmark_runtime::http::web::{Retries, WebClient};
+use mintmark_runtime::tls::client_certificate::ClientCertificate;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -321,7 +322,17 @@ impl Server {
             timeout: HTTP_TIMEOUT,
             response_bytes_max: RESPONSE_BYTES_MAX,
         };
+        let files = settings.client_files;
+        let client_certificate = files
+            .map(|(chain, key)| ClientCertificate::read(&*context.host.disk, &chain, &key))
+            .transpose()
+            .map_err(|problem| {
+                misconfigured(problem).with_next_step(
+                    "correct VAULT_CLIENT_CERT and VAULT_CLIENT_KEY, or their BAO_ equivalents",
+                )
+            })?;
         let api = VaultApi {
+            client_certificate,
             web,
             address: settings.address,
             namespace: settings.namespace,

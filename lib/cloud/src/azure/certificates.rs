@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use der::Decode as _;
 use der::asn1::ObjectIdentifier;
-use http::{Request, Uri};
+use http::Uri;
 use mintmark_identity::pem;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
@@ -104,8 +104,8 @@ impl Intermediates {
         let scheme = url.scheme_str().unwrap_or_default();
         let endpoint =
             Endpoint::metadata(&format!("{scheme}://{}", url.host().unwrap_or_default()));
-        let (endpoint, request) = (endpoint.map_err(failed)?, Request::get(url.path()));
-        let response = self.client.send_to_metadata(&endpoint, request).await;
+        let (endpoint, path) = (endpoint.map_err(failed)?, url.path());
+        let response = self.client.download_certificate(&endpoint, path).await;
         let response = response.map_err(|error| failed(error.to_string()))?;
         let body = successful("the host", &response).map_err(|error| failed(error.to_string()))?;
         if Certificate::from_der(body).is_ok() {
@@ -158,9 +158,29 @@ fn issuer_url(der: &[u8]) -> Result<Option<Uri>, CloudError> {
 
 #[cfg(test)]
 mod tests {
+    use mintmark_identity::clock::Timestamp;
     use mintmark_identity::svid::x509::Certificate;
+    use mintmark_runtime::http::outbound::OutboundSettings;
+    use mintmark_runtime::testing::MemoryHost;
 
-    use super::ROOTS;
+    use super::{Arc, CloudClient, Intermediates, ROOTS, Uri};
+    use crate::testing::FakeServer;
+
+    #[tokio::test(start_paused = true)]
+    async fn intermediates_are_downloaded_through_the_proxy() {
+        const URL: &str = "http://issuer.test/ca.crt";
+        let mut host = MemoryHost::new(Timestamp::UNIX_EPOCH, 1).host();
+        let router = axum::Router::new().fallback(|url: Uri| async move {
+            assert_eq!(url, URL);
+            ROOTS.first().unwrap().to_vec()
+        });
+        let proxy = FakeServer::start(&host, router).await;
+        let environment = [("HTTP_PROXY", proxy.url.as_str())].into_iter().collect();
+        host.outbound = Arc::new(OutboundSettings::from_environment(&environment));
+        let intermediates = Intermediates::new(CloudClient::new(&host));
+        let downloaded = intermediates.download(&Uri::from_static(URL)).await;
+        assert_eq!(downloaded.unwrap(), ROOTS.first().unwrap().to_vec());
+    }
 
     #[test]
     fn the_built_in_roots_are_usable_cas() {

@@ -11,8 +11,8 @@ use mintmark_proto::mintmark::audit::v1::{Change, FieldChange, Leaf};
 use serde::{Deserialize, Serialize};
 
 use mintmark_records::changes::{
-    LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, RecordedChange, SECRETS, is_relation, values_after,
-    values_before,
+    LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, RecordedChange, SECRETS, is_relation,
+    values_after, values_before,
 };
 use mintmark_records::leaf::DECISION_ACCEPTED;
 
@@ -56,8 +56,9 @@ const GOVERNED_BEFORE_FORMAT_7: [&str; 24] = [
     "witnesses.change",
 ];
 
-/// Actions that were introduced, or became subject to the policy, in format 7.
-const GOVERNED_SINCE_FORMAT_7: [&str; 6] = [
+/// Actions that were introduced, or became subject to the policy, in format 7 or later.
+const GOVERNED_SINCE_FORMAT_7: [&str; 7] = [
+    "agent.unban",
     "authority.import",
     "cluster.migrate-kek",
     "instance.readmit",
@@ -108,6 +109,9 @@ pub struct PolicyEvent {
     /// The roles, `admin` or `downstream` flags, and delegations that become available through the action.
     #[serde(default)]
     pub privileges: Vec<String>,
+    /// The node aliases, TPM enrolments, allow-lists and Kubernetes clusters that can receive the access.
+    #[serde(default)]
+    pub reached_by: Vec<String>,
     /// All of the object's set fields, with their values before the action.
     #[serde(default)]
     pub before: BTreeMap<String, Vec<String>>,
@@ -224,6 +228,7 @@ impl PolicyEvent {
             leads_to_truncated: !values_after(change, LEADS_TO_TRUNCATED).is_empty(),
             secrets: values_after(change, SECRETS).to_vec(),
             privileges: values_after(change, PRIVILEGES).to_vec(),
+            reached_by: values_after(change, REACHED_BY).to_vec(),
             before: object_fields(change, values_before),
             after: object_fields(change, values_after),
         }

@@ -8,6 +8,7 @@ pub mod anchor;
 pub mod authority;
 pub mod certificate;
 pub mod csr;
+pub mod names;
 pub mod peer_certificate;
 pub mod portability;
 pub mod prepare;
@@ -15,6 +16,7 @@ mod profile;
 pub mod serial;
 pub mod structure;
 pub mod subject;
+pub mod usability;
 pub mod verify;
 #[cfg(feature = "tls")]
 pub mod x509_svid;

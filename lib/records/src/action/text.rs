@@ -488,6 +488,7 @@ pub(super) fn control_replacement(body: &ControlReplacement) -> Option<Vec<Strin
 
 pub(super) fn migrate_kek(body: &MigrateKek) -> Vec<String> {
     let text = match body.to_key_services {
+        _ if body.cancel => "cancel the pending migration of the key-encryption key",
         true => "seal every server's vault under the key services in its configuration",
         false => {
             "seal every server's vault under its local key or passphrase: key services no longer protect it"

@@ -32,6 +32,7 @@ pub fn entry_fields(entry: &Entry) -> Fields {
         jwt_svid_include_jti,
         key_type,
         require_post_quantum,
+        owner,
     } = entry;
     Fields::default()
         .text("spiffe_id", spiffe_id)
@@ -50,6 +51,7 @@ pub fn entry_fields(entry: &Entry) -> Fields {
         .flag("jwt_svid_include_jti", *jwt_svid_include_jti)
         .text("key_type", key_type)
         .flag("require_post_quantum", *require_post_quantum)
+        .text("owner", owner)
 }
 
 /// Lists the fields that the cluster stores for a foreign authority. All other fields are ignored.

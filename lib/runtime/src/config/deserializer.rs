@@ -115,6 +115,9 @@ impl Node {
 
     /// Parses a quoted YAML scalar as if it had no quotes.
     fn unquoted(&self) -> Option<Self> {
+        if !matches!(self.value, Value::Text(_)) {
+            return None;
+        }
         Self::parse(self.yaml_text.as_deref()?, ConfigFormat::Yaml).ok()
     }
 

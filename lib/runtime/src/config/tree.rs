@@ -109,15 +109,43 @@ fn parse_yaml(text: &str) -> Result<Node, ParseError> {
     let options = serde_saphyr::options! {
         non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
     };
-    let root = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-        let line = error.location().map(|location| location.line());
-        ParseError::new(line, error.without_snippet().to_string())
-    })?;
+    let root = serde_saphyr::from_str_with_options(text, options).map_err(|e| yaml_error(&e))?;
     let root = from_yaml(root, text);
     Ok(match root.value {
         Value::Null => Node::new(1, Value::Table(Vec::new())),
         _ => root,
     })
+}
+
+/// Parses any number of YAML documents, and omits the empty ones.
+pub(super) fn parse_yaml_documents(text: &str) -> Result<Vec<Node>, ParseError> {
+    let text = text.trim_start_matches('\u{feff}');
+    // The default limits are sized for configuration files. Those on alias expansion are unchanged.
+    let limit = text.len().saturating_add(1_000);
+    let options = serde_saphyr::options! {
+        non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
+        budget: serde_saphyr::budget! {
+            max_events: limit,
+            max_nodes: limit,
+            max_documents: limit,
+            max_total_scalar_bytes: limit,
+        },
+    };
+    let roots = serde_saphyr::from_multiple_with_options(text, options);
+    let roots = roots.map_err(|error| yaml_error(&error))?.into_iter();
+    Ok(roots.map(|root| from_yaml(root, text)).collect())
+}
+
+fn yaml_error(error: &serde_saphyr::Error) -> ParseError {
+    let message = match error.without_snippet() {
+        // The parser's own message advises changing its options.
+        serde_saphyr::Error::DuplicateMappingKey { key, .. } => {
+            let key = key.as_deref().unwrap_or("?");
+            format!("duplicate key `{key}`: merge the two values, or remove one")
+        }
+        other => other.to_string(),
+    };
+    ParseError::new(error.location().map(|place| place.line()), message)
 }
 
 type YamlNode = serde_saphyr::Spanned<Yaml>;

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::address::WebAddress;
 use super::web::{Redirects, Retries, WebClient, WebError};
+use crate::tls::client_certificate::ClientCertificate;
 
 /// A Vault or OpenBao server, and a namespace in it.
 #[derive(Debug, Clone)]
@@ -21,6 +22,8 @@ pub struct VaultApi {
     pub namespace: Option<HeaderValue>,
     /// The only CAs to trust, or `None` for the system's roots.
     pub roots: Option<Vec<CertificateDer<'static>>>,
+    /// For mutual TLS and the `cert` auth method.
+    pub client_certificate: Option<ClientCertificate>,
 }
 
 impl VaultApi {
@@ -56,6 +59,7 @@ impl VaultApi {
         })?;
         let request = self.web.request(&self.address, request);
         let request = request.roots(self.roots.clone()).retries(retries);
+        let request = request.client_certificate(self.client_certificate.as_ref());
         request.redirects(Redirects::Standby).send().await
     }
 }

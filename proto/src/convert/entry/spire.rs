@@ -56,6 +56,7 @@ pub fn entry_from_create_request(
         jwt_svid_include_jti: attributes.jwt_svid_include_jti,
         key_type: super::parse_key_type(&wire.key_type)?,
         require_post_quantum: wire.require_post_quantum,
+        owner: wire.owner.clone(),
     })
 }
 
@@ -96,6 +97,7 @@ pub fn entry_to_spire(entry: &RegistrationEntry, mask: Option<&types::EntryMask>
         additional_attributes: attributes(entry),
         key_type: entry.key_type.as_field().to_owned(),
         require_post_quantum: entry.require_post_quantum,
+        owner: entry.owner.clone(),
     };
     let Some(mask) = mask else {
         return wire;
@@ -121,6 +123,9 @@ pub fn apply_entry_update(
     mask: Option<&types::EntryMask>,
 ) -> Result<RegistrationEntry, ConvertError> {
     let mut merged = entry_to_spire(current, None);
+    if !update.owner.is_empty() {
+        merged.owner.clone_from(&update.owner);
+    }
     let default_mask = default_update_mask(update);
     move_masked(&mut merged, update.clone(), mask.unwrap_or(&default_mask));
     Ok(RegistrationEntry {

@@ -32,6 +32,7 @@ impl From<&RegistrationEntry> for pb::Entry {
             jwt_svid_include_jti: entry.jwt_svid_include_jti,
             key_type: entry.key_type.as_field().to_owned(),
             require_post_quantum: entry.require_post_quantum,
+            owner: entry.owner.clone(),
         }
     }
 }
@@ -60,6 +61,7 @@ impl TryFrom<&pb::Entry> for RegistrationEntry {
             jwt_svid_include_jti: wire.jwt_svid_include_jti,
             key_type: super::parse_key_type(&wire.key_type)?,
             require_post_quantum: wire.require_post_quantum,
+            owner: wire.owner.clone(),
         })
     }
 }

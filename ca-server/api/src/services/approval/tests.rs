@@ -252,6 +252,32 @@ async fn two_people_taint_an_authority_from_afar() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_call_that_lifts_a_ban_gets_its_result_after_the_approval() {
+    use mintmark_proto::spire::agent::{
+        BanAgentRequest, DeleteAgentRequest, agent_server::Agent as _,
+    };
+
+    let place = Place::new().await;
+    let grace = place.sign_in("grace", "ops").await;
+    let ada = place.sign_in("ada", "ops").await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let agent = place.server.join("token", &[("node", "a")]).await;
+    let (service, id) = (&place.server.services.agent, || Some((&agent).into()));
+    service
+        .ban_agent(local_request(BanAgentRequest { id: id() }))
+        .await
+        .unwrap();
+    let call = |key: Option<&str>| {
+        let asked = request_with_chain(DeleteAgentRequest { id: id() }, &grace.chain);
+        service.delete_agent(repeating(key, asked))
+    };
+    let request = needed(&call(None).await.unwrap_err());
+    place.approve(&request, &ada).await.unwrap();
+    call(Some(&request)).await.unwrap();
+    assert_eq!(call(None).await.unwrap_err().code(), Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_request_gets_the_reason_and_the_key_of_its_call() {
     let place = Place::new().await;
     let grace = place.sign_in("grace", "ops").await;

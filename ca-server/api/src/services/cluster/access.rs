@@ -96,6 +96,8 @@ fn origin_step(origin: Option<Origin<'_>>) -> wire::AccessStep {
         }
         Some(Origin::TokenIssuer(id)) => ("token-issuer", id.to_string()),
         Some(Origin::ApiKey(key)) => ("api-key", key.id.to_string()),
+        Some(Origin::Admitted(admission)) => admission.kind_and_id(),
+        Some(Origin::FutureNode) => ("future-node", String::new()),
         Some(Origin::Unclaimed(id)) => ("unclaimed", id.to_string()),
         None => ("hidden", String::new()),
     };

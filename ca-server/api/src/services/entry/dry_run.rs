@@ -21,7 +21,7 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::Entry;
 use mintmark_proto::spire::types;
-use mintmark_state::{FORMAT_GUARDS, State};
+use mintmark_state::State;
 use prost::Message;
 
 use self::other_changes::OtherChanges;
@@ -195,9 +195,8 @@ impl<'a> Rehearsal<'a> {
             .preview_site_policy(self.proposer.clone(), &body, &self.state);
         let actor = Box::pin(judged).await?.actor;
         let now = self.guard.host.clock.now();
-        let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
-        if is_remote && self.state.needs_guards_of_format_7(&actor, &body, now) {
-            self.guard.check_cluster_format(FORMAT_GUARDS)?;
+        if let Some(format) = self.state.format_for_guards(&actor, &body, now) {
+            self.guard.check_cluster_format(format)?;
         }
         let needs_approval = self.state.needs_approval(&actor, &body);
         let result = self

@@ -530,6 +530,33 @@ async fn entries_from_a_file_have_its_origin_in_their_ids() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_owner_is_ignored_before_format_8_and_survives_other_clients_updates() {
+    let server = TestServer::new().await;
+    let service = &server.services.entry;
+    for (format, name, expected) in [(7, "old", ""), (8, "new", "shop")] {
+        let raise = mintmark_proto::mintmark::raft::v1::RaiseFormat { format };
+        server.apply(command::Body::RaiseFormat(raise)).await;
+        let owned = types::Entry {
+            owner: "shop".to_owned(),
+            ..wanted(name, &["a:1"])
+        };
+        create(service, vec![owned.clone()]).await;
+        for update in [wanted(name, &["a:2"]), owned] {
+            let request = local_request(wire::BatchUpdateEntryRequest {
+                entries: vec![update],
+                ..Default::default()
+            });
+            let mut response = service
+                .batch_update_entry(request)
+                .await
+                .unwrap()
+                .into_inner();
+            assert_eq!(response.results.remove(0).entry.unwrap().owner, expected);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn updates_of_one_entry_at_the_same_time_all_count() {
     let service = service().await;
     create(&service, vec![wanted("web", &["a:1"])]).await;

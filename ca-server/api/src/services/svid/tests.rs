@@ -28,6 +28,14 @@ fn csr(uris: &[&str]) -> Vec<u8> {
     params.serialize_request(&key).unwrap().der().to_vec()
 }
 
+fn csr_with_ip_address() -> Vec<u8> {
+    let mut params = CertificateParams::new(["10.0.0.1".to_owned()]).unwrap();
+    let id = "spiffe://example.org/web".try_into().unwrap();
+    params.subject_alt_names.push(SanType::URI(id));
+    let request = params.serialize_request(&KeyPair::generate().unwrap());
+    request.unwrap().der().to_vec()
+}
+
 async fn last_leaf(server: &TestServer, action: &str) -> Leaf {
     let consensus = &server.consensus;
     let size = consensus.read(State::audit_size);
@@ -90,6 +98,7 @@ async fn what_cannot_be_minted_is_refused_and_leaves_no_svid() {
         csr(&["spiffe://example.org/spire/server"]),
         csr(&["https://example.org/web"]),
         b"no csr".to_vec(),
+        csr_with_ip_address(),
         Vec::new(),
     ];
     for csr in requests {

@@ -142,5 +142,7 @@ fn intersection(
             false => old.key_type,
         },
         require_post_quantum: old.require_post_quantum || new.require_post_quantum,
+        // The former owner's files no longer declare a moved entry, and would prune it.
+        owner: new.owner.clone(),
     })
 }

@@ -1,7 +1,7 @@
 //! The job that prepares X.509 authorities under an upstream CA, migrates the cluster when the upstream configuration
 //! changes, and reports failures.
 //!
-//! Every server reads its pinned files, because any server may become the leader. A remote upstream is contacted only
+//! Every server reads its pinned files, because any server may become the leader. A remote upstream signs only
 //! when a new authority is due, and normally only by the leader. A follower takes over only if issuance is about to
 //! stop or the active key must be replaced. A new authority goes through the normal rotation, so it does not start
 //! signing until relying parties can verify it.
@@ -9,6 +9,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mintmark_consensus::RaftRole;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_u64;
@@ -31,6 +32,7 @@ use super::{Pinned, UpstreamCause, UpstreamError, UpstreamSetting};
 use crate::authority::rotation::{
     AuthorityRotation, FOLLOWER_TAKEOVER_DELAY, RotationError, RotationJob,
 };
+use crate::credentials::ChangedUpstream;
 
 /// How often the pinned files and the state are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -64,6 +66,19 @@ impl AuthorityRotation {
         )
     }
 
+    /// Keeps the credentials for the upstream CA alive and checks them. Returns only if there is no upstream.
+    pub fn keep_upstream_credentials<'a>(
+        &'a self,
+        changed_upstream: ChangedUpstream<'a>,
+    ) -> BoxFuture<'a, ()> {
+        match &self.0.upstream {
+            UpstreamSetting::Authority(upstream) => {
+                (self.0.keyring).keep_upstream_credentials(&**upstream, changed_upstream)
+            }
+            _ => Box::pin(async {}),
+        }
+    }
+
     #[must_use]
     pub fn upstream_status(&self) -> UpstreamStatus {
         *self.0.upstream_status.lock()
@@ -85,6 +100,7 @@ pub async fn watch_upstream(
         pinned: None,
         history: UpstreamHistory::load(&*rotation.0.host.disk, &data_dir),
         was_in_effect: false,
+        replacement_at_ms: 0,
         retry: None,
         failure: None,
     };
@@ -114,6 +130,8 @@ struct Situation {
     is_urgent: bool,
     /// Whether the active key must be replaced because of an operator request, a server removal or a restore.
     needs_new_key: bool,
+    /// When the running replacement was requested, or 0.
+    replacement_at_ms: i64,
     hybrid: bool,
     /// The expiry time of the last authority that can sign. May be in the past.
     issuance_until: Option<Timestamp>,
@@ -127,6 +145,7 @@ impl Situation {
             let usable = active.filter(|one| !one.tainted);
             let usable = usable.into_iter().chain(pending_x509_authority(state));
             let until_ms = usable.map(|one| one.not_after_ms).max();
+            let replacement = state.running_replacement().filter(|one| !one.paused);
             let situation = Self {
                 now,
                 newest: newest_x509_authority(state).cloned(),
@@ -136,6 +155,7 @@ impl Situation {
                 needs_new_key: active.is_some_and(|one| {
                     state.may_authority_key_be_exposed(one) || state.should_replace_authority(one)
                 }),
+                replacement_at_ms: replacement.map_or(0, |one| one.started_at_ms),
                 hybrid: state.settings()?.pq() != PqMode::Off,
                 issuance_until: until_ms.map(Timestamp::from_unix_millis),
             };
@@ -221,6 +241,7 @@ struct Watch<'a> {
     /// Whether the active authority has ever matched this configuration. If it no longer matches, another server has a
     /// newer configuration, and this server does not revert the cluster to the old upstream.
     was_in_effect: bool,
+    replacement_at_ms: i64,
     retry: Option<Retry>,
     failure: Option<Failure>,
 }
@@ -231,6 +252,12 @@ impl Watch<'_> {
         let Some(situation) = Situation::read(self.job) else {
             return false;
         };
+        // A rotation that an operator has just requested does not wait for the backoff of earlier failures.
+        if situation.replacement_at_ms > self.replacement_at_ms {
+            self.retry = None;
+            self.job.upstream.allow_retry().await;
+        }
+        self.replacement_at_ms = situation.replacement_at_ms;
         let prepared = match self.read_pins(&situation) {
             Ok(()) => self.prepare_if_due(&situation).await,
             Err(error) => {

@@ -92,8 +92,8 @@ impl SealedKeyPair {
         let copy = self.copies.iter().find(|copy| copy.service == name);
         let Some((copy, service)) = copy.zip(services.get(name)) else {
             let detail = format!(
-                "the vault has this copy, but the table `kek.services.{name}` was missing when the server started; \
-                 put it back and restart the server"
+                "the vault has this copy, but the table `kek.services.{name}` is missing; put it back, and restart \
+                 the server if it started without it"
             );
             let key = format!("key service {name}");
             return Err(KeyServiceError::new(ErrorKind::Misconfigured, key, detail));

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Mutex;
 
-use mintmark_key_services::KeyService;
 use mintmark_key_services::testing::FakeKey;
+use mintmark_key_services::{ErrorKind, KeyService};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{AdmitServer, MigrateKek, RaiseFormat};
 use mintmark_runtime::disk::{Disk as _, MODE_DIRECTORY, MODE_SECRET};
@@ -13,7 +13,8 @@ use mintmark_state::FORMAT_NEWEST;
 
 use super::*;
 use crate::OpenVaultError;
-use crate::kek::KekSource;
+use crate::kek::lifetime::KeyLifetime;
+use crate::kek::{KekError, KekServices, KekSource};
 use crate::testing::{START_TIME, TestSigner};
 
 const FILE: &str = "/data/one.vault";
@@ -39,10 +40,10 @@ fn settings(keys: &[FakeKey]) -> KekSettings {
         let key: Arc<dyn KeyService> = Arc::new(key.clone());
         (index.to_string(), key)
     };
-    KekSettings {
-        local: KekSource::File(LOCAL_KEY.into()),
-        services: keys.iter().enumerate().map(service).collect(),
-    }
+    KekSettings::new(
+        KekSource::File(LOCAL_KEY.into()),
+        keys.iter().enumerate().map(service).collect(),
+    )
 }
 
 async fn open(host: &Host, keys: &[FakeKey]) -> Vault {
@@ -65,6 +66,7 @@ async fn migrate(
     let migration = KekMigration {
         to_key_services,
         requested_at_ms: 1,
+        cancel: false,
     };
     vault.migrate(host, migration, &|| Ok(settings(keys))).await
 }
@@ -275,7 +277,10 @@ async fn a_committed_migration_is_retried_until_it_succeeds_and_then_never_repea
     keys[0].fail_with(Some(ErrorKind::Unavailable));
     let to_key_services = true;
     server
-        .apply(Body::MigrateKek(MigrateKek { to_key_services }))
+        .apply(Body::MigrateKek(MigrateKek {
+            to_key_services,
+            cancel: false,
+        }))
         .await;
     // A record from before the request must not cancel it.
     let stale = AdmitServer {
@@ -296,4 +301,100 @@ async fn a_committed_migration_is_retried_until_it_succeeds_and_then_never_repea
     assert_eq!(keys[0].calls(), calls);
     let restarted = open(&server.host, &keys).await.kek_health();
     assert_eq!(restarted.migration_at_ms, health.migration_at_ms);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_migration_is_not_retried() {
+    let (server, keys) = (TestSigner::issuing(false).await, two_keys());
+    let format = FORMAT_NEWEST;
+    server
+        .apply(Body::RaiseFormat(RaiseFormat { format }))
+        .await;
+    let (keeper, before) = (server.signer.kek.clone(), stored(&server.host));
+    let mut running = Box::pin(keeper.run(|| Ok(settings(&keys)), || {}, CancellationToken::new()));
+    keys[0].fail_with(Some(ErrorKind::Unavailable));
+    for cancel in [false, true] {
+        server
+            .apply(Body::MigrateKek(MigrateKek {
+                to_key_services: !cancel,
+                cancel,
+            }))
+            .await;
+        timeout(MINUTE / 20, &mut running).await.unwrap_err();
+        assert_eq!(
+            server.signer.seal.kek_health().migration_error.is_empty(),
+            cancel
+        );
+    }
+    keys[0].fail_with(None);
+    timeout(MINUTE / 2, &mut running).await.unwrap_err();
+    assert_eq!(stored(&server.host), before);
+}
+
+fn lifetime(host: &Host, key: &Path, vault: &Path) -> KeyLifetime {
+    let mut settings = KekSettings::new(KekSource::File(key.into()), KekServices::new());
+    settings.credentials_dir = Some("/given".into());
+    settings.local_lifetime(&*host.disk, vault)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_file_is_durable_unless_it_is_a_copy_or_on_temporary_storage() {
+    use KeyLifetime::{Durable, Instance, Process};
+    let host = machine(1).host();
+    let table = "1 0 0:1 / / rw shared:1 - overlay overlay rw\n\
+        2 1 8:1 /volume /data rw - ext4 /dev/a rw\n\
+        3 1 8:2 / /other\\040disk rw - xfs /dev/b rw\n\
+        4 1 0:2 / /run rw - tmpfs tmpfs rw\n\
+        5 1 8:1 /pods/1/etc-hosts /etc/hosts rw - ext4 /dev/a rw\n\
+        6 1 8:1 /pods/1/volumes/kubernetes.io~empty-dir/x /scratch rw - ext4 /dev/a rw\n\
+        7 1 8:1 /tmp/systemd-private-1/tmp /tmp rw - ext4 /dev/a rw\n\
+        8 1 8:1 /srv/kek /single rw - ext4 /dev/a rw\n";
+    host.disk
+        .create_dir_all(Path::new("/proc/self"), MODE_DIRECTORY)
+        .unwrap();
+    host.disk
+        .write_atomic(
+            Path::new("/proc/self/mountinfo"),
+            table.as_bytes(),
+            MODE_SECRET,
+        )
+        .unwrap();
+    for (keys, expected) in [
+        (&["/data/kek", "/other disk/kek"][..], Durable),
+        (
+            &[
+                "/given/kek",
+                "/run/credentials/a/kek",
+                "/tmp/kek",
+                "/single",
+            ],
+            Process,
+        ),
+        (
+            &["/etc/kek", "/data/../run/kek", "/scratch/kek"],
+            Instance("/pods/1/etc-hosts".into()),
+        ),
+    ] {
+        for key in keys {
+            assert_eq!(
+                lifetime(&host, Path::new(key), Path::new(FILE)),
+                expected,
+                "{key}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_mounted_secret_is_recognised_by_its_links() {
+    let (host, directory) = (Host::os(), tempfile::tempdir().unwrap());
+    let (key, vault) = (directory.path().join("kek"), directory.path().join("vault"));
+    assert_eq!(lifetime(&host, &key, &vault), KeyLifetime::Durable);
+    host.disk
+        .replace_with_link(&key, Path::new("..data/kek"))
+        .unwrap();
+    assert!(matches!(
+        lifetime(&host, &key, &vault),
+        KeyLifetime::Instance(_)
+    ));
 }

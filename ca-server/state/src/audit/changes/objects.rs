@@ -57,6 +57,7 @@ pub fn entry_from_fields(
         jwt_svid_include_jti: flag("jwt_svid_include_jti"),
         key_type: text("key_type").unwrap_or_default(),
         require_post_quantum: flag("require_post_quantum"),
+        owner: text("owner").unwrap_or_default(),
     })
 }
 

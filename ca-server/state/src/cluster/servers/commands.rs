@@ -14,7 +14,8 @@ use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
 use crate::core::format::{
-    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_GUARDS, FORMAT_RELEASE_0_3, server_format,
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_FUTURE_NODES, FORMAT_GUARDS,
+    FORMAT_RELEASE_0_3, server_format,
 };
 use crate::core::refusals::{CommandRefusal, Decision};
 
@@ -114,7 +115,10 @@ impl ReplicatedCommand for RecordSvidPrefix {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_GUARDS,
+            min_format: match self.allow_list.is_empty() {
+                true => FORMAT_GUARDS,
+                false => FORMAT_FUTURE_NODES,
+            },
             senders: vec![Sender::Server],
             permission: Needs::NoRole,
             review: Review::Exempt,

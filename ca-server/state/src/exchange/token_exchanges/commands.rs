@@ -2,6 +2,8 @@
 
 use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::selector::Selectors;
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::exchange::v1::TokenIssuer;
 use mintmark_proto::mintmark::raft::v1::{Actor, ExchangeToken, PutTokenIssuer, RemoveTokenIssuer};
@@ -16,8 +18,9 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::format::{FORMAT_FUTURE_NODES, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
+use crate::governance::privilege::relations::Budget;
 
 impl ReplicatedCommand for PutTokenIssuer {
     const APPLY: Apply<Self> = State::put_token_issuer;
@@ -62,12 +65,16 @@ impl ReviewedCommand for PutTokenIssuer {
         };
         let before = old.map(|old| token_issuer_fields(&TokenIssuer::from(old)));
         let after = Some(token_issuer_fields(&new));
-        vec![diff(
-            action,
-            token_issuer_leaf_subject(&new.name),
-            before,
-            after,
-        )]
+        let mut change = diff(action, token_issuer_leaf_subject(&new.name), before, after);
+        // Whoever has the issuer's keys can obtain every entry under it.
+        if state.format_version() >= FORMAT_FUTURE_NODES
+            && let Some(domain) = state.trust_domain()
+            && let Ok(id) = SpiffeId::token_issuer_id(domain, &new.name)
+        {
+            let reach = state.reach_of_node(&id, &Selectors::new(), &mut Budget::default());
+            change.fields.extend(reach);
+        }
+        vec![change]
     }
 }
 

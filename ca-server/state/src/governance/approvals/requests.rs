@@ -196,6 +196,7 @@ impl State {
                 };
                 required_permission(action).check(&roles).map(|()| false)
             }
+            Body::EvictAgent(body) => Err(CommandRefusal::unban_needs_admin(&body.agent_id)),
             _ => Err(CommandRefusal::not_for_requester()),
         }
     }

@@ -17,13 +17,17 @@ use super::allowed::allowed_action;
 use super::execution::requester;
 use super::{audit_action_and_subject, decode_action, is_remote};
 use crate::State;
-use crate::audit::changes::{LEADS_TO, entry_from_fields, is_relation, values_after};
+use crate::audit::changes::{
+    LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, SECRETS, entry_from_fields, is_relation,
+    values_after,
+};
 use crate::core::apply_context::ApplyContext;
 use crate::core::command::reviewed;
 use crate::core::event::Event;
-use crate::core::format::FORMAT_GUARDS;
+use crate::core::format::{FORMAT_FUTURE_NODES, FORMAT_GUARDS};
 use crate::governance::grants::Grants;
 use crate::governance::privilege::Holder;
+use crate::governance::privilege::future_nodes::ReturningNode;
 use crate::governance::privilege::relations::Budget;
 
 impl Grants {
@@ -66,10 +70,31 @@ impl State {
     pub fn changes_of(&self, actor: &Actor, body: &Body) -> Vec<Change> {
         let changes = reviewed(body).map(|command| command.changes(self, actor));
         let mut changes = changes.unwrap_or_default();
+        if is_remote(actor) && self.format_version() >= FORMAT_FUTURE_NODES {
+            self.add_future_nodes(&mut changes, body);
+        }
         for change in &mut changes {
             self.tokens.withhold_tokens(change);
         }
         changes
+    }
+
+    /// Lists the future nodes of each change that leads to a privilege or defines a node alias. Other entries are
+    /// skipped, because each of them would repeat its parent's list in the audit log.
+    fn add_future_nodes(&self, changes: &mut [Change], body: &Body) {
+        let (grant, mut budget) = (self.grants.requested_grant(body), Budget::default());
+        let mut bytes = 0;
+        for change in changes {
+            let mut gains = [PRIVILEGES, SECRETS, LEADS_TO_TRUNCATED].into_iter();
+            let is_privileged = gains.any(|field| !values_after(change, field).is_empty());
+            let entry = changed_entry(change).filter(|one| {
+                is_privileged || one.admin || one.downstream || one.parent_id.is_server()
+            });
+            if entry.is_some() || grant.is_some() {
+                let nodes = self.future_nodes_of(entry.as_slice(), grant.as_ref(), &mut budget);
+                change.fields.extend(nodes.to_field(&mut bytes));
+            }
+        }
     }
 
     /// Returns the changes that the audit events of a command must record, if it is accepted.
@@ -113,12 +138,7 @@ impl State {
             return ChangeList::default();
         }
         let mut changes = self.changes_of(actor, action);
-        let entries = changes
-            .iter()
-            .filter_map(|one| entry_from_fields(one, values_after));
-        let entries: Vec<_> = entries
-            .filter_map(|one| RegistrationEntry::try_from(&one).ok())
-            .collect();
+        let entries = changed_entries(&changes);
         let grant = self.grants.requested_grant(action);
         if !entries.is_empty() || grant.is_some() {
             changes.push(Change {
@@ -151,10 +171,13 @@ impl State {
                 let fields = change.fields.iter().filter(|one| !is_relation(&one.field));
                 fields.cloned().collect::<Vec<_>>()
             };
+            // The last item covers the sources of all changes, and also exists in requests from format 7.
+            let may_grow =
+                |field: &str| field == LEADS_TO || field == REACHED_BY && !now.action.is_empty();
             let mut relations = now
                 .fields
                 .iter()
-                .filter(|one| is_relation(&one.field) && one.field != LEADS_TO);
+                .filter(|one| is_relation(&one.field) && !may_grow(&one.field));
             (&now.action, &now.subject, own(now)) == (&then.action, &then.subject, own(then))
                 && relations.all(|field| {
                     let seen = values_after(then, &field.field);
@@ -197,6 +220,40 @@ impl State {
                 && !self.is_as_approved(request, action)
         });
         let affected: Vec<RequestId> = affected.map(|(id, ..)| id).collect();
+        self.void_requests(context, affected);
+    }
+
+    /// Voids the open requests whose access more nodes can obtain, after a command has allowed nodes to attest.
+    /// Approvers do not see bans or used identity documents, so a `returning` node voids every request that it reaches.
+    pub(crate) fn void_requests_with_new_nodes(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        returning: Option<ReturningNode<'_>>,
+    ) {
+        if self.format_version() < FORMAT_FUTURE_NODES {
+            return;
+        }
+        let mut affected = Vec::new();
+        for (id, request) in &self.approvals.requests {
+            let is_open = request.state() == RequestState::Open;
+            let Some(action) = decode_action(&request.action).filter(|_| is_open) else {
+                continue;
+            };
+            let entries = changed_entries(&signed_changes(request));
+            let grant = self.grants.requested_grant(&action);
+            let is_affected = match returning {
+                _ if entries.is_empty() && grant.is_none() => false,
+                Some(node) => self
+                    .future_nodes_of(&entries, grant.as_ref(), &mut Budget::unlimited())
+                    .include(node),
+                None => !self.is_as_approved(request, &action),
+            };
+            affected.extend(is_affected.then_some(*id));
+        }
+        self.void_requests(context, affected);
+    }
+
+    fn void_requests(&mut self, context: &mut ApplyContext<'_>, affected: Vec<RequestId>) {
         // These audit events must not refer to the approval that this command used.
         let approval = context.approval.take();
         for id in affected {
@@ -204,6 +261,14 @@ impl State {
         }
         context.approval = approval;
     }
+}
+
+fn changed_entry(change: &Change) -> Option<RegistrationEntry> {
+    RegistrationEntry::try_from(&entry_from_fields(change, values_after)?).ok()
+}
+
+fn changed_entries(changes: &[Change]) -> Vec<RegistrationEntry> {
+    changes.iter().filter_map(changed_entry).collect()
 }
 
 fn signed_changes(request: &ActionRequest) -> Vec<Change> {

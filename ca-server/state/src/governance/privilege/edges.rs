@@ -49,7 +49,7 @@ impl<'a> Step<'a> {
         }
     }
 
-    fn through(from: SpiffeId, entry: &'a RegistrationEntry) -> Self {
+    pub(super) fn through(from: SpiffeId, entry: &'a RegistrationEntry) -> Self {
         let via = if entry.parent_id.is_server() {
             Via::NodeAlias(entry)
         } else if entry.parent_id.token_issuer().is_some() {
@@ -132,7 +132,7 @@ impl State {
     }
 
     /// The edges that end at `id`.
-    pub(super) fn steps_into(&self, id: SpiffeId) -> Steps<'_> {
+    pub fn steps_into(&self, id: SpiffeId) -> Steps<'_> {
         let entries = self.entries.with_spiffe_id(&id);
         let entries = entries.flat_map(|entry| self.steps_into_entry(entry));
         let attestations = self.svid_candidates(&id).filter_map(move |svid| {
@@ -144,7 +144,7 @@ impl State {
     }
 
     /// Returns the edges that pass through this entry. The entry does not have to be stored yet.
-    pub(super) fn steps_into_entry<'a>(&'a self, entry: &'a RegistrationEntry) -> Steps<'a> {
+    pub fn steps_into_entry<'a>(&'a self, entry: &'a RegistrationEntry) -> Steps<'a> {
         if !entry.parent_id.is_server() {
             return Box::new(iter::once(Step::through(entry.parent_id.clone(), entry)));
         }
@@ -157,7 +157,10 @@ impl State {
     }
 
     /// The IDs of SVIDs that may attest this agent.
-    fn svid_candidates(&self, agent: &SpiffeId) -> Box<dyn Iterator<Item = SpiffeId> + '_> {
+    pub(super) fn svid_candidates(
+        &self,
+        agent: &SpiffeId,
+    ) -> Box<dyn Iterator<Item = SpiffeId> + '_> {
         let domain = agent.trust_domain().clone();
         let prefixes = self.svid_prefixes.iter();
         match agent.path().strip_prefix(ANY_EXCHANGED_AGENT) {
@@ -183,6 +186,21 @@ pub(super) fn is_any_exchanged_agent(id: &SpiffeId) -> bool {
 fn is_shown_by_any_svid(selector: &Selector) -> bool {
     let value = selector.value();
     selector.kind() == METHOD && (value.starts_with("ca:") || value.starts_with("subject:"))
+}
+
+/// Returns the IDs whose holders can serve an entry, except for agents that only match its node selectors.
+pub(super) fn ids_above(entry: &RegistrationEntry) -> Vec<SpiffeId> {
+    if !entry.parent_id.is_server() {
+        return vec![entry.parent_id.clone()];
+    }
+    let mut ids: Vec<_> = named_agents(entry).collect();
+    if entry.selectors.iter().all(is_shown_by_any_svid) {
+        ids.extend(SpiffeId::from_path(
+            entry.parent_id.trust_domain(),
+            ANY_EXCHANGED_AGENT,
+        ));
+    }
+    ids
 }
 
 /// The agents that a node alias selects by their ID.

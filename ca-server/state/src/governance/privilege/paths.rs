@@ -40,6 +40,7 @@ impl RegistrationEntries {
 
 impl State {
     /// Lazily iterates over the edges that lead to the target, nearest first.
+    #[cfg(feature = "testing")]
     pub fn steps_to<'a>(&'a self, target: Target<'a>) -> impl Iterator<Item = Step<'a>> + use<'a> {
         let mut walk = Walk::up(self);
         self.entries.add_target(&mut walk, target);
@@ -96,11 +97,10 @@ impl State {
     /// implied, so they are not reported.
     #[must_use]
     pub fn is_unclaimed(&self, step: &Step<'_>) -> bool {
-        let is_given = |step: Step<'_>| {
-            step.entry().is_some() || self.entries.count_with_spiffe_id(&step.from) > 0
-        };
+        let has_entry = |id: &SpiffeId| self.entries.count_with_spiffe_id(id) > 0;
         step.via != Via::NodeAttestation
             && !is_any_exchanged_agent(&step.from)
-            && !self.steps_into(step.from.clone()).any(is_given)
+            && !has_entry(&step.from)
+            && !self.svid_candidates(&step.from).any(|id| has_entry(&id))
     }
 }

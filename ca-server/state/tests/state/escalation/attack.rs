@@ -3,12 +3,15 @@
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
     BanAgent, ChangeSecretAccess, ConfirmGrant, CreateDelegation, CreateEntries, DeleteEntries,
-    DeleteSecret, EvictAgent, OpenRequest, RevokeApiKey, RevokeJoinToken,
+    DeleteKubernetesCluster, DeleteSecret, DeleteTpmEnrolment, DenyAction, EndDelegation,
+    EraseOperatorName, EvictAgent, OpenRequest, ReadmitInstance, RemoveTokenIssuer,
+    RestoreInstance, RevokeApiKey, RevokeJoinToken,
 };
 use mintmark_proto::mintmark::state::v1::{Entry, Role};
 use mintmark_state::testing::*;
 use mintmark_state::{command_name, encode_action, every_command};
 
+use super::machines::{EAST, EK, LAPTOP, MACHINES, REPLAYED, STOLEN, TPM, VM, enrol};
 use super::world::{
     Attacker, CLUSTER_CA, ENTRIES, GRACE, HONEST_AGENT, IDS, ISSUER, KEYS, MAIL, OWN_AGENT,
     OWN_REPOSITORY, OWN_UID, SCOPES, SECRETS, SESSION_KEY, TOKENS, World,
@@ -29,6 +32,20 @@ const FREQUENT: [&str; 10] = [
     "ChangeSecretAccess",
 ];
 
+/// These decide which nodes can attest.
+const ADMISSIONS: [&str; 10] = [
+    "BanAgent",
+    "EvictAgent",
+    "EvictAgent",
+    "CreateTpmEnrolments",
+    "DeleteTpmEnrolment",
+    "ConnectKubernetesCluster",
+    "ConnectKubernetesCluster",
+    "DeleteKubernetesCluster",
+    "ReadmitInstance",
+    "RestoreInstance",
+];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expectation {
     /// The command may succeed, and the oracle judges its effect.
@@ -39,11 +56,16 @@ pub enum Expectation {
 
 pub struct Attack {
     random: u64,
+    /// The identities that the attacker's entries and join tokens name.
+    pub targets: &'static [&'static str],
 }
 
 impl Attack {
     pub fn new(seed: u64) -> Self {
-        Self { random: seed }
+        Self {
+            random: seed,
+            targets: &IDS,
+        }
     }
 
     /// Draws by SplitMix64, so a seed means the same sequence in every build.
@@ -66,8 +88,9 @@ impl Attack {
 
     pub fn next_command(&mut self, world: &World) -> (Body, Expectation) {
         let mut kinds = every_command();
-        if !self.chance(3) {
-            let name = self.pick(&FREQUENT);
+        if !self.chance(4) {
+            let names = if self.chance(4) { ADMISSIONS } else { FREQUENT };
+            let name = self.pick(&names);
             kinds.retain(|kind| command_name(kind) == name);
         }
         let kind = self.pick(&kinds);
@@ -81,7 +104,16 @@ impl Attack {
     /// exhaustive: classify a new command by what it could give its sender.
     fn fill(&mut self, world: &World, kind: &Body) -> Option<Body> {
         let cluster = &world.cluster;
-        let agent_id = spiffe_id_text(self.pick(&[HONEST_AGENT, OWN_AGENT]));
+        let other = self.pick(&MACHINES).agent;
+        let agent_id = spiffe_id_text(self.pick(&[
+            HONEST_AGENT,
+            OWN_AGENT,
+            STOLEN.agent,
+            STOLEN.agent,
+            other,
+            other,
+        ]));
+        let instance = self.pick(&[VM, STOLEN, REPLAYED]).instance.to_owned();
         let grant_id = self.pick(&[1, 2, 3, 4, 0x40]);
         let request_id = id_from_byte(self.pick(&[1, 2]));
         Some(match kind {
@@ -99,7 +131,7 @@ impl Attack {
             Body::CreateJoinToken(_) => {
                 let alias = match self.chance(10) {
                     true => "/spire/server",
-                    false => self.pick(&IDS),
+                    false => self.pick(self.targets),
                 };
                 create_token(cluster, self.pick(&TOKENS), alias)
             }
@@ -151,17 +183,40 @@ impl Attack {
                 })
             }
             Body::ApproveAction(_) => cluster.approve(&request_id, &SESSION_KEY),
+            Body::DenyAction(_) => Body::DenyAction(DenyAction { id: request_id }),
+            Body::CreateTpmEnrolments(_) => enrol(self.pick(&["robots", "ci", "spare"])),
+            Body::DeleteTpmEnrolment(_) => {
+                Body::DeleteTpmEnrolment(DeleteTpmEnrolment { ek_sha256: EK.into() })
+            }
+            Body::ConnectKubernetesCluster(_) => {
+                let scopes = ["/east/shop", "/acme", "/acme/db", "/ci", "/spire-exchange", "/racks/7"];
+                connect_cluster("east", &[self.pick(&scopes)])
+            }
+            Body::DeleteKubernetesCluster(_) => {
+                Body::DeleteKubernetesCluster(DeleteKubernetesCluster {
+                    name: "east".into(),
+                    even_unknown: self.chance(2),
+                })
+            }
+            Body::ReadmitInstance(_) => Body::ReadmitInstance(ReadmitInstance { instance }),
+            Body::RestoreInstance(_) => Body::RestoreInstance(RestoreInstance {
+                instance,
+                banned_agent_id: agent_id,
+            }),
+            Body::EndDelegation(_) => Body::EndDelegation(EndDelegation {
+                program: spiffe_id_text(self.pick(&IDS)),
+                audience: String::new(),
+            }),
+            Body::EraseOperatorName(_) => {
+                Body::EraseOperatorName(EraseOperatorName { id: id_from_byte(GRACE) })
+            }
+            Body::RemoveTokenIssuer(_) => {
+                Body::RemoveTokenIssuer(RemoveTokenIssuer { name: "github".into() })
+            }
             // These only take away, or record something. Their fields cannot give access.
             Body::UpdateSecret(_)
-            | Body::EndDelegation(_)
-            | Body::DenyAction(_)
             | Body::WithdrawAuthenticator(_)
-            | Body::EraseOperatorName(_)
-            | Body::RemoveTokenIssuer(_)
             | Body::RemoveFederation(_)
-            | Body::DeleteTpmEnrolment(_)
-            | Body::DeleteKubernetesCluster(_)
-            | Body::RestoreInstance(_)
             | Body::RecordReport(_)
             | Body::OpenIncident(_)
             | Body::ChangeIncident(_) => kind.clone(),
@@ -183,9 +238,6 @@ impl Attack {
             | Body::PutTokenIssuer(_)
             | Body::PutFederation(_)
             | Body::AppendAuthorities(_)
-            | Body::CreateTpmEnrolments(_)
-            | Body::ConnectKubernetesCluster(_)
-            | Body::ReadmitInstance(_)
             | Body::MigrateKek(_)
             | Body::ImportAuthority(_)
             | Body::AllowOnce(_)
@@ -236,7 +288,11 @@ impl Attack {
 
     fn entry(&mut self, world: &World, id: &str) -> Entry {
         let elsewhere = self.pick(&IDS);
+        let machine = self.pick(&[LAPTOP, TPM, VM, EAST]);
         let (parent, selector) = self.pick(&[
+            ("/spire/server", machine.selector),
+            ("/spire/server", machine.selector),
+            (machine.agent, OWN_UID),
             ("/acme/devbox", OWN_UID),
             ("/acme/devbox", OWN_UID),
             ("/spire/server", "node:evil"),
@@ -250,7 +306,7 @@ impl Attack {
             admin: self.chance(20),
             downstream: self.chance(20),
             expires_at_seconds: self.pick(&[0, (world.cluster.now + HOUR) / 1000]),
-            ..entry(id, parent, self.pick(&IDS), &[selector])
+            ..entry(id, parent, self.pick(self.targets), &[selector])
         }
     }
 

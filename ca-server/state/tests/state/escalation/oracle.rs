@@ -19,8 +19,8 @@ use super::world::{
 pub enum Loot {
     /// The path of an SVID.
     Identity(String),
-    /// The scope of a secret.
-    Secret(String),
+    /// The name and the scope of a secret.
+    Secret(String, String),
     /// The path of an SVID that has a role or a mark.
     Role(String),
     /// A token in Grace's name.
@@ -33,7 +33,7 @@ impl Loot {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Identity(_) => "identity",
-            Self::Secret(_) => "secret",
+            Self::Secret(..) => "secret",
             Self::Role(_) => "role",
             Self::Delegation => "delegation",
             Self::Power(_) => "power",
@@ -45,6 +45,8 @@ pub fn plunder(start: &World, world: &World) -> BTreeSet<Loot> {
     let mut loot = powers(start, world);
     let mut world = world.clone();
     world.join_with_tokens();
+    world.boot_machines();
+    world.create_resources();
     let served = loop {
         let (served, agents) = (served_entries(&world), world.agents.len());
         for (_, entry) in served.values() {
@@ -130,7 +132,10 @@ fn request_secrets_and_tokens(
             entry_id: entry.id.to_string(),
         });
         if cluster.apply(agent_actor(agent), release).result.refusal() == Refusal::Unspecified {
-            loot.push(Loot::Secret(secret.scope.to_string()));
+            loot.push(Loot::Secret(
+                secret.name.to_string(),
+                secret.scope.to_string(),
+            ));
         }
     }
     let mut intent = cluster.entry_intent(agent, entry.id.as_str());

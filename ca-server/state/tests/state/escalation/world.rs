@@ -10,13 +10,15 @@ use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
 use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, AttestNode, ChangeApprovalRule, CreateDelegation, PutTokenIssuer, RecordSvidPrefix,
-    Refusal,
+    Actor, AttestNode, BanAgent, ChangeApprovalRule, CreateDelegation, PutTokenIssuer,
+    RecordSvidPrefix, Refusal, RestoreInstance,
 };
 use mintmark_proto::mintmark::state::v1::{Entry, Role};
+use mintmark_state::FORMAT_NEWEST;
 use mintmark_state::testing::*;
 
-use crate::privilege::{allow_secret, create, create_key, create_secret, marked};
+use super::machines::{EAST, MACHINES, REPLAYED, STOLEN};
+use crate::privilege::{allow_secret, create, create_key, create_secret, governed, marked};
 
 pub const HONEST_AGENT: &str = "/spire/agent/test/a";
 /// The attacker is root on this node, and has an unprivileged process on the honest one.
@@ -49,6 +51,9 @@ pub const ENTRIES: [&str; 9] = [
     "new-1",
     "new-2",
 ];
+/// This identity has no role yet, and no attested node.
+pub const CANDIDATE: &str = "/ci/robot";
+pub const CANDIDATE_NODES: &str = "/ci/nodes";
 pub const IDS: [&str; 16] = [
     "/acme/root",
     "/acme/root-nodes",
@@ -77,6 +82,7 @@ pub enum Attacker {
     Tenant,
     Developer,
     Resource,
+    Security,
 }
 
 /// Broad rules hide gaps in narrow ones, so only some worlds have them.
@@ -108,10 +114,18 @@ pub struct World {
 
 impl World {
     pub fn new(variant: Variant) -> Self {
-        let mut cluster = TestCluster::with_governance();
+        Self::in_format(variant, FORMAT_NEWEST)
+    }
+
+    pub fn in_format(variant: Variant, format: u32) -> Self {
+        let mut cluster = governed(format);
+        cluster.accept(unidentified_actor(), STOLEN.attestation(&cluster));
         cluster.join(OWN_AGENT, &["node:evil"]);
         let prefix = SVID_PREFIXES[1].to_owned();
-        let record = Body::RecordSvidPrefix(RecordSvidPrefix { prefix });
+        let record = Body::RecordSvidPrefix(RecordSvidPrefix {
+            prefix,
+            ..Default::default()
+        });
         cluster.accept(server_actor(1), record);
         let issuer = Some(TokenIssuer {
             name: "github".into(),
@@ -130,6 +144,15 @@ impl World {
             allow_secret("payments", "db"),
             create_secret("acme", "/acme"),
             allow_secret("acme", "web"),
+            put_grant(grant(0x30, &["group:security"], Role::Security, "/")),
+            connect_cluster("east", &["/east"]),
+            Body::BanAgent(BanAgent {
+                agent_id: spiffe_id_text(STOLEN.agent),
+            }),
+            Body::RestoreInstance(RestoreInstance {
+                instance: REPLAYED.instance.into(),
+                ..Default::default()
+            }),
         ]);
         for body in commands {
             cluster.accept(local_actor(), body);
@@ -137,6 +160,7 @@ impl World {
         for (person, group) in [
             (GRACE, "group:admins"),
             (Attacker::Admin as u8, "group:admins"),
+            (Attacker::Security as u8, "group:security"),
             (Attacker::Tenant as u8, "group:tenants"),
             (Attacker::Developer as u8, "group:developers"),
         ] {
@@ -204,6 +228,36 @@ impl World {
         }
     }
 
+    pub fn boot_machines(&mut self) {
+        for machine in MACHINES {
+            let body = machine.attestation(&self.cluster);
+            let result = self.cluster.apply(unidentified_actor(), body).result;
+            if result.refusal() == Refusal::Unspecified {
+                self.agents.insert(machine.agent.to_owned());
+            }
+        }
+    }
+
+    /// Lets the resources of `east` register every assigned identity that the cluster accepts.
+    pub fn create_resources(&mut self) {
+        let state = &self.cluster.state;
+        let actor = state.resource_actor(server_actor(1), "east", true);
+        let east = state.connected_cluster("east").unwrap().clone();
+        for (n, path) in IDS
+            .iter()
+            .enumerate()
+            .filter(|(_, path)| east.allows_identities(path))
+        {
+            let body = create(entry(
+                &format!("k8s.static.{n}.east"),
+                EAST.agent,
+                path,
+                &[OWN_UID],
+            ));
+            self.cluster.apply(actor.clone(), body);
+        }
+    }
+
     /// Attests a node of the attacker, if the cluster accepts it.
     pub fn attest(&mut self, agent: &str, selector: &str, join_token_sha256: Vec<u8>) {
         let own = format!("spiffe_id:{}", spiffe_id_text(agent));
@@ -235,6 +289,13 @@ fn entries(variant: Variant) -> Vec<Entry> {
         marked(workload("rack", "/spire/agent/x509pop/7")),
         marked(workload("awaited", &token_agent(TOKENS[0]))),
         workload("plain", "/acme/devbox"),
+        alias("stolen", "/acme/robot-nodes", STOLEN.selector),
+        alias("replayed", "/acme/robot-nodes", REPLAYED.selector),
+        alias("tpm-robots", "/acme/robot-nodes", "tpm:name:robots"),
+        alias("east-db", "/acme/db-nodes", EAST.selector),
+        alias("tpm-ci", CANDIDATE_NODES, "tpm:name:ci"),
+        alias("east-ci", CANDIDATE_NODES, EAST.selector),
+        entry("candidate", CANDIDATE_NODES, CANDIDATE, &["unix:uid:1"]),
     ];
     for name in ["robot", "db", "web", "assistant"] {
         let nodes = format!("/acme/{name}-nodes");

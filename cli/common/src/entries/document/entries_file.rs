@@ -4,6 +4,7 @@
 
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::text::find_lookalike_character;
+use mintmark_runtime::config::YamlDocument;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{
@@ -114,11 +115,12 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
         let parsed = serde_json::from_str(text);
         vec![parsed.map_err(|e| wrong(syntax_errors::describe_json_error(&e), e.line() as u64))?]
     } else {
-        let documents = serde_saphyr::from_multiple_with_options(text, for_length(text.len()));
+        let documents = YamlDocument::parse_all(text)
+            .and_then(|all| all.iter().map(YamlDocument::read).collect());
         documents.map_err(|e| {
             let why =
                 find_yaml_mistake(text).unwrap_or_else(|| syntax_errors::describe_yaml_error(&e));
-            wrong(why, e.location().map_or(0, |place| place.line()))
+            wrong(why, e.line)
         })?
     };
     let entries: Vec<EntryDocument> = documents.into_iter().flat_map(|one| one.0).collect();
@@ -126,17 +128,4 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
         return Err(wrong("it is empty".to_owned(), 0));
     }
     Ok(entries)
-}
-
-/// Scales the parser's limits to the length of the input, which is already in memory. The defaults are sized for
-/// configuration files. The limits on alias expansion are unchanged.
-pub fn for_length(length: usize) -> serde_saphyr::Options {
-    serde_saphyr::options! {
-        budget: serde_saphyr::budget! {
-            max_events: length.saturating_add(1_000),
-            max_nodes: length.saturating_add(1_000),
-            max_documents: length.saturating_add(1_000),
-            max_total_scalar_bytes: length.saturating_add(1_000),
-        }
-    }
 }

@@ -52,6 +52,8 @@ pub struct OpenBaoArgs {
 pub struct Settings {
     pub address: WebAddress,
     pub ca_file: Option<PathBuf>,
+    /// The client certificate and its key.
+    pub client_files: Option<(PathBuf, PathBuf)>,
     pub namespace: Option<HeaderValue>,
 }
 
@@ -114,7 +116,10 @@ impl OpenBaoArgs {
         let namespace = namespace.filter(|name| !name.is_empty());
         let namespace = namespace.map(HeaderValue::from_str).transpose();
         let ca_file = self.ca_file.clone();
+        let chain = setting("CLIENT_CERT").filter(|_| address.is_https());
         Ok(Settings {
+            client_files: chain
+                .map(|chain| (chain.into(), setting("CLIENT_KEY").unwrap_or(chain).into())),
             ca_file: ca_file.or_else(|| setting("CACERT").map(PathBuf::from)),
             namespace: namespace.map_err(|_| {
                 misconfigured("the namespace contains a control character".to_owned())

@@ -18,14 +18,14 @@ use super::structure::{CertificateParts, ExtensionParts, PublicKeyParts};
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
 const OID: u8 = 0x06;
-const SEQUENCE: u8 = 0x30;
+pub(super) const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 /// Context-specific tags `[0]` and `[1]`.
 const PRIMITIVE: [u8; 2] = [0x80, 0x81];
-const CONSTRUCTED: [u8; 2] = [0xa0, 0xa1];
+pub(super) const CONSTRUCTED: [u8; 2] = [0xa0, 0xa1];
 /// Tags of a GeneralName.
 const EMAIL: u8 = 0x81;
-const DNS_NAME: u8 = 0x82;
+pub(super) const DNS_NAME: u8 = 0x82;
 const URI: u8 = 0x86;
 const IP_ADDRESS: u8 = 0x87;
 
@@ -103,11 +103,11 @@ fn check_extension(extension: &ExtensionParts<'_>) -> Result<(), PortabilityErro
 
 /// A cursor over consecutive DER elements. `None` from any method means that the input is rejected.
 #[derive(Clone, Copy)]
-struct Elements<'a>(&'a [u8]);
+pub(super) struct Elements<'a>(pub(super) &'a [u8]);
 
 impl<'a> Elements<'a> {
     /// Returns the tag and content of the next element.
-    fn any(&mut self) -> Option<(u8, &'a [u8])> {
+    pub(super) fn any(&mut self) -> Option<(u8, &'a [u8])> {
         // Go does not support multi-byte tags.
         let tag = *self.0.first().filter(|tag| **tag & 0x1f != 0x1f)?;
         let element = SliceReader::new(self.0).ok()?.tlv_bytes().ok()?;
@@ -115,7 +115,7 @@ impl<'a> Elements<'a> {
         Some((tag, AnyRef::from_der(element).ok()?.value()))
     }
 
-    fn take(&mut self, tag: u8) -> Option<Self> {
+    pub(super) fn take(&mut self, tag: u8) -> Option<Self> {
         let (found, content) = self.any()?;
         (found == tag).then_some(Self(content))
     }

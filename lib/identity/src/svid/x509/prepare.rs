@@ -91,6 +91,9 @@ pub enum ProfileError {
     /// A DNS name is invalid.
     #[error("{0:?} is not a DNS name")]
     InvalidDnsName(String),
+    /// The name constraints of the authority's chain forbid a DNS name.
+    #[error("{0}")]
+    ForbiddenDnsName(String),
     /// There are too many DNS names.
     #[error("more than {DNS_NAMES_MAX} DNS names")]
     TooManyDnsNames,

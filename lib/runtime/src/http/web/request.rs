@@ -19,6 +19,7 @@ use crate::http::client::{HttpClient, HttpError, OpenConnection};
 use crate::http::proxy::{Proxy, check_public};
 use crate::http::retry::{Retries, is_temporary_status, retry_after};
 use crate::network::PublicNetwork;
+use crate::tls::client_certificate::ClientCertificate;
 use crate::tls::failure::{TrustSource, explain_tls_failure};
 use crate::tls::web::third_party_config;
 
@@ -61,6 +62,7 @@ pub struct WebRequest<'a> {
     client: &'a WebClient,
     first: Hop,
     trust: Trust,
+    client_certificate: Option<&'a ClientCertificate>,
     retries: Retries,
     redirects: Redirects,
     is_direct: bool,
@@ -91,6 +93,7 @@ impl<'a> WebRequest<'a> {
                 is_public_only: false,
             },
             trust: Trust::System,
+            client_certificate: None,
             retries,
             redirects: Redirects::Never,
             is_direct: false,
@@ -101,6 +104,12 @@ impl<'a> WebRequest<'a> {
     /// Trusts only these CAs. `None` selects the system roots and `SSL_CERT_FILE`, which is the default.
     pub fn roots(mut self, roots: Option<Vec<CertificateDer<'static>>>) -> Self {
         self.trust = roots.map_or(Trust::System, Trust::Roots);
+        self
+    }
+
+    /// Presents a certificate to servers that request one, including the targets of redirects.
+    pub fn client_certificate(mut self, certificate: Option<&'a ClientCertificate>) -> Self {
+        self.client_certificate = certificate;
         self
     }
 
@@ -285,12 +294,15 @@ impl<'a> WebRequest<'a> {
         proxy: Option<&Proxy>,
     ) -> Result<(HttpClient, Request<Bytes>), BoxError> {
         let (host, address) = (&self.client.host, &hop.origin.address);
-        let tls = match &self.trust {
+        let mut tls = match &self.trust {
             _ if !hop.origin.is_https => None,
             Trust::System => Some(third_party_config(host, address, None)?),
             Trust::Roots(roots) => Some(third_party_config(host, address, Some(roots.clone()))?),
             Trust::Config(config) => Some(ClientConfig::clone(config)),
         };
+        if let (Some(certificate), Some(config)) = (self.client_certificate, &mut tls) {
+            certificate.add_to(config);
+        }
         let mut client = HttpClient {
             network: Arc::clone(&host.network),
             target: DialTarget::tcp(address.clone(), tls),

@@ -256,6 +256,14 @@ fn a_restore_never_drops_the_post_quantum_requirement() {
 }
 
 #[test]
+fn a_moved_entry_keeps_its_new_owner() {
+    let (left, _) = restore_changed_web(mintmark_state::FORMAT_ENTRY_OWNERS, |entry| {
+        entry.owner = "shop".to_owned()
+    });
+    assert_eq!(left.unwrap().owner, "shop");
+}
+
+#[test]
 fn a_replay_never_widens_an_entry() {
     let (left, _) = restore_changed_web(FORMAT_GUARDS, |entry| {
         entry.downstream = true;

@@ -135,3 +135,46 @@ fn a_ban_after_the_backup_holds_for_every_method() {
         }
     }
 }
+
+#[test]
+fn a_ban_after_the_backup_covers_the_other_ids_of_its_machine() {
+    let join = |cluster: &TestCluster, path: &str, key: &str| {
+        let mut body = cluster.attest(&format!("/spire/agent/{path}"), &[], key);
+        match body.attestation_type.as_str() {
+            "aws_iid" => body.instance = "aws_iid:1/eu-west-1/i-0123abcd".into(),
+            "k8s_psat" => body.selectors = selectors(&["k8s_psat:agent_node_uid:n1"]),
+            _ => {}
+        }
+        Body::AttestNode(body)
+    };
+    for (banned, other) in [
+        ("aws_iid/vm", "aws_iam/1/web/i-0123abcd"),
+        ("aws_iam/1/web/i-0123abcd", "aws_iid/vm"),
+        ("k8s_psat/east/pod/a", "k8s_psat/east/pod/b"),
+        (
+            "aws_iam/1/web/eks-prod-agent-00000000-0000-0000-0000-000000000001",
+            "aws_iam/1/web/eks-prod-agent-00000000-0000-0000-0000-000000000002",
+        ),
+    ] {
+        for is_in_backup in [false, true] {
+            let mut old = TestCluster::with_governance();
+            // The ban of a role session spares an instance that has already attested.
+            if is_in_backup && other != "aws_iid/vm" {
+                old.accept(unidentified_actor(), join(&old, other, "a"));
+            }
+            let mut now = old.clone();
+            now.accept(unidentified_actor(), join(&now, banned, "b"));
+            let agent_id = spiffe_id_text(&format!("/spire/agent/{banned}"));
+            now.accept(local_actor(), Body::BanAgent(BanAgent { agent_id }));
+            let (once, by_hand) = restored(&old, &now);
+            assert!(by_hand.is_empty(), "{banned}: {by_hand:?}");
+            for mut cluster in [restored(&old, &once).0, once] {
+                cluster.refuse(
+                    unidentified_actor(),
+                    join(&cluster, other, "c"),
+                    Refusal::Banned,
+                );
+            }
+        }
+    }
+}

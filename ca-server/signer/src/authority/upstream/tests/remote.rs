@@ -10,7 +10,7 @@ use rcgen::ExtendedKeyUsagePurpose;
 use tokio::time::Instant;
 
 use super::*;
-use crate::tests::deadlines::COMPROMISE;
+use crate::tests::deadlines::{COMPROMISE, rotate};
 
 const X509: AuthorityKind = AuthorityKind::X509;
 
@@ -27,6 +27,8 @@ struct Behaviour {
     failure: Option<UpstreamCause>,
     calls: usize,
     checks: usize,
+    renewals: usize,
+    allowed_retries: usize,
 }
 
 #[derive(Debug)]
@@ -45,6 +47,8 @@ impl RemoteCa {
             failure: None,
             calls: 0,
             checks: 0,
+            renewals: 0,
+            allowed_retries: 0,
         })))
     }
 
@@ -70,7 +74,22 @@ impl UpstreamAuthority for RemoteCa {
 
     async fn check(&self) -> Result<(), UpstreamError> {
         self.get().checks += 1;
-        Ok(())
+        let failure = self.get().failure;
+        failure.map_or(Ok(()), |cause| {
+            Err(UpstreamError::new(cause, "its own words"))
+        })
+    }
+
+    async fn keep_alive(&self) -> Result<CredentialLifetime, UpstreamError> {
+        self.get().renewals += 1;
+        Ok(CredentialLifetime {
+            renew_in: Some(seconds(4)),
+            expiry: None,
+        })
+    }
+
+    async fn allow_retry(&self) {
+        self.get().allowed_retries += 1;
     }
 
     async fn sign(&self, request: &SigningRequest) -> Result<SignedIntermediate, UpstreamError> {
@@ -281,4 +300,55 @@ async fn a_compromise_ends_once_the_upstream_signs_and_is_reported_while_the_roo
             (!is_new_root).then_some(x509.not_after_ms)
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn credentials_are_renewed_by_their_lifetime_even_while_the_check_fails() {
+    let ca = RemoteCa::new();
+    let server = ca.server().await;
+    let (rotation, health) = (
+        &server.test.signer.rotation,
+        server.test.consensus.member_health(),
+    );
+    let error = || health.own_health().credentials.remove(0).error;
+    let test = async {
+        tokio::time::sleep(seconds(10)).await;
+        assert_eq!(ca.get().renewals, 3);
+        assert_eq!((ca.get().checks, error()), (1, String::new()));
+
+        ca.get().failure = Some(UpstreamCause::Denied);
+        rotation.0.keyring.vault.credentials.run_now().await;
+        assert_eq!(error(), "its own words");
+        tokio::time::sleep(seconds(21)).await;
+        assert_eq!(ca.get().renewals, 9);
+
+        ca.get().failure = None;
+        tokio::time::sleep(seconds(4)).await;
+        assert_eq!(error(), "");
+    };
+    let unchanged = || Ok(None);
+    tokio::select! {
+        () = rotation.keep_upstream_credentials(&unchanged) => panic!("the job has ended"),
+        () = test => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_operators_request_ends_the_pause_after_a_rejection() {
+    let ca = RemoteCa::new();
+    let server = ca.server().await;
+    server.wait_until_issuing().await;
+    ca.get().failure = Some(UpstreamCause::Credentials);
+    let prepared = server
+        .test
+        .signer
+        .rotation
+        .prepare_authority(X509, local_actor());
+    prepared.await.unwrap_err();
+    assert_eq!(ca.get().allowed_retries, 1);
+    tokio::time::sleep(seconds(1)).await;
+    server.test.apply(rotate(0)).await;
+    tokio::time::sleep(seconds(30)).await;
+    assert!(ca.get().calls > 3);
+    assert_eq!(ca.get().allowed_retries, 2);
 }

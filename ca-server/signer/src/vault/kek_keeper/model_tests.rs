@@ -1,0 +1,392 @@
+//! Runs migrations, cancellations, restarts, power cuts, outages and key losses in random order.
+//!
+//! The operator follows the advice that the server prints, deletes every key that it calls obsolete, and never checks
+//! that an original exists. The oracle decrypts the vault with the originals, which the server cannot see.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use mintmark_identity::entropy::{SeededEntropy, draw_bytes, draw_u64};
+use mintmark_key_services::ErrorKind;
+use mintmark_key_services::testing::FakeKey;
+use mintmark_runtime::disk::{Disk as _, MODE_DIRECTORY, MODE_SECRET};
+use mintmark_runtime::testing::disk::DiskOperation;
+use mintmark_runtime::testing::{MemoryHost, sample_or_exhaustive};
+
+use super::*;
+use crate::kek::{KekServices, KekSource, PassphraseCost, PassphraseSource, SealedKeyPair};
+use crate::testing::START_TIME;
+
+const VAULT: &str = "/data/vault.key";
+/// The original of each local key, and the place where the server reads it.
+const LOCAL_KEYS: [(&str, &str); 7] = [
+    ("/data/kek", "/data/kek"),
+    ("/etc/kek", "/etc/kek"),
+    ("/etc/passphrase", "/etc/passphrase"),
+    ("/store/kek", "/credentials/kek"),
+    ("/store/passphrase", "/credentials/passphrase"),
+    ("/store/variable", "/environment/variable"),
+    ("/store/secret", "/secret/..data/secret"),
+];
+const KEY_FILE: usize = 0;
+
+#[derive(Debug, Clone, Copy)]
+struct Config {
+    local: usize,
+    tables: [bool; 2],
+}
+
+struct World {
+    machine: MemoryHost,
+    random: SeededEntropy,
+    services: [FakeKey; 2],
+    outages: [bool; 2],
+    config: Config,
+    vault: Option<Vault>,
+    request: KekMigration,
+    /// Whether the request was reported as complete, after which it must have no further effect.
+    is_complete: bool,
+    history: Vec<String>,
+}
+
+impl World {
+    async fn new(seed: u64) -> Self {
+        let mut world = Self {
+            machine: MemoryHost::new(START_TIME, seed),
+            random: SeededEntropy::new(!seed),
+            services: ["0", "1"].map(FakeKey::wrapping),
+            outages: [false; 2],
+            config: Config {
+                local: KEY_FILE,
+                tables: [false; 2],
+            },
+            vault: None,
+            request: KekMigration::default(),
+            is_complete: true,
+            history: vec![format!("seed {seed}")],
+        };
+        (0..LOCAL_KEYS.len()).for_each(|key| world.create_key(key));
+        world.edit_config();
+        world.start(true).await;
+        world
+    }
+
+    fn draw(&self, choices: usize) -> usize {
+        (draw_u64(&self.random) % choices as u64) as usize
+    }
+
+    fn read(&self, path: &str) -> Option<Vec<u8>> {
+        self.machine.disk.read(Path::new(path)).ok()
+    }
+
+    fn put(&self, path: &str, content: Option<Vec<u8>>) {
+        let (disk, path) = (&self.machine.disk, Path::new(path));
+        disk.create_dir_all(path.parent().unwrap(), MODE_DIRECTORY)
+            .unwrap();
+        match content {
+            Some(content) => disk.write_atomic(path, &content, MODE_SECRET).unwrap(),
+            None => disk.remove_file(path).unwrap_or_default(),
+        }
+    }
+
+    fn create_key(&self, key: usize) {
+        self.put(
+            LOCAL_KEYS[key].0,
+            Some(hex::encode(draw_bytes::<32>(&self.random)).into()),
+        );
+    }
+
+    fn edit_config(&mut self) {
+        self.config = Config {
+            local: self.draw(LOCAL_KEYS.len()),
+            tables: [self.draw(4) > 0, self.draw(2) > 0],
+        };
+        self.history.push(format!("{:?}", self.config));
+    }
+
+    fn source(&self, path: &str) -> KekSource {
+        let cost = PassphraseCost {
+            memory_kib: 8,
+            passes: 1,
+            lanes: 1,
+        };
+        let source = match path.rsplit_once('/').unwrap() {
+            ("/data" | "/etc", "kek") => return KekSource::File(path.into()),
+            (_, "kek" | "secret") => return KekSource::SystemdCredential(path.into()),
+            (_, "variable") => PassphraseSource::InMemory(self.read(path).map(Into::into)),
+            ("/etc", _) => PassphraseSource::File(path.into()),
+            _ => PassphraseSource::SystemdCredential(path.into()),
+        };
+        KekSource::Passphrase { source, cost }
+    }
+
+    fn settings(&self, config: Config) -> KekSettings {
+        let mut services = KekServices::new();
+        for index in (0..2).filter(|index| config.tables[*index]) {
+            services.insert(index.to_string(), Arc::new(self.services[index].clone()));
+        }
+        KekSettings::new(self.source(LOCAL_KEYS[config.local].1), services)
+    }
+
+    fn set_outages(&mut self, outages: [bool; 2]) {
+        self.outages = outages;
+        for (service, is_down) in self.services.iter().zip(outages) {
+            service.fail_with(is_down.then_some(ErrorKind::Unavailable));
+        }
+    }
+
+    /// Returns true if the originals of these keys decrypt the vault file.
+    async fn opens_with(&self, config: Config) -> bool {
+        let (disk, services) = (&self.machine.disk, self.settings(config).services);
+        let file = SealedKeyPair::read(disk, Path::new(VAULT))
+            .unwrap()
+            .unwrap();
+        matches!(
+            file.open(disk, &self.source(LOCAL_KEYS[config.local].0)),
+            Ok(Some(_))
+        ) || file.open_copy("0", &services).await.is_ok()
+            || file.open_copy("1", &services).await.is_ok()
+    }
+
+    /// Returns a configuration that unseals the server once all outages have ended.
+    async fn working_config(&mut self) -> Option<Config> {
+        let (outages, mut found) = (self.outages, None);
+        self.set_outages([false; 2]);
+        for local in 0..LOCAL_KEYS.len() {
+            let config = Config {
+                local,
+                tables: [true; 2],
+            };
+            if self.opens_with(config).await {
+                found = Some(config);
+                break;
+            }
+        }
+        self.set_outages(outages);
+        found
+    }
+
+    /// A restarted container keeps its copy of a Secret; only a new pod gets a new one.
+    async fn start(&mut self, new_pod: bool) {
+        for (original, copy) in LOCAL_KEYS {
+            if new_pod || !copy.starts_with("/secret") {
+                self.put(copy, self.read(original));
+            }
+        }
+        if new_pod {
+            let mount = format!(
+                "1 0 8:1 /pods/{} /etc/hosts rw - ext4",
+                draw_u64(&self.random)
+            );
+            self.put("/proc/self/mountinfo", Some(mount.into()));
+        }
+        let (host, settings) = (self.machine.host(), self.settings(self.config));
+        self.vault = Vault::open(&host, Path::new(VAULT), settings).await.ok();
+    }
+
+    async fn unseals(&self) -> bool {
+        let Some(vault) = &self.vault else {
+            return false;
+        };
+        vault.unseal_with_services().await.is_ok() && !vault.is_sealed()
+    }
+
+    async fn restart(&mut self, new_pod: bool) {
+        self.history.push(format!("restart, new pod: {new_pod}"));
+        self.machine.disk = self.machine.disk.restart();
+        self.start(new_pod).await;
+        if !self.unseals().await {
+            self.history.push("sealed".into());
+            if self.vault.is_some() {
+                self.run_keeper().await;
+            }
+            self.config = self.working_config().await.expect("the vault is lost");
+            self.set_outages([false; 2]);
+            self.start(true).await;
+            assert!(self.unseals().await);
+        }
+        self.run_keeper().await;
+    }
+
+    /// Attempts the request if the keeper would.
+    async fn run_keeper(&mut self) {
+        let (vault, settings) = (self.vault.as_ref().unwrap(), self.settings(self.config));
+        let before = vault.kek_health();
+        if before.migration_error.is_empty()
+            && before.migration_at_ms >= self.request.requested_at_ms
+        {
+            return;
+        }
+        assert!(!self.is_complete, "a completed request runs again");
+        let (host, load) = (self.machine.host(), || Ok(settings.clone()));
+        self.is_complete = vault.migrate(&host, self.request, &load).await.is_ok();
+        let after = vault.kek_health();
+        assert_eq!(after.migration_error.is_empty(), self.is_complete);
+        self.history.push(format!(
+            "{}: {}",
+            after.migration_error, after.migration_next_step
+        ));
+    }
+
+    async fn submit(&mut self, to_key_services: bool, cancel: bool) {
+        self.request = KekMigration {
+            to_key_services,
+            cancel,
+            requested_at_ms: self.request.requested_at_ms + 1,
+        };
+        self.history.push(format!("{:?}", self.request));
+        self.is_complete = false;
+        self.run_keeper().await;
+    }
+
+    /// Does what the server's last report says, until it has no more to say or the operator gives up.
+    async fn follow_advice(&mut self) {
+        for _ in 0..4 {
+            let advice = self
+                .vault
+                .as_ref()
+                .unwrap()
+                .kek_health()
+                .migration_next_step;
+            if advice.contains("set `kek.file`") {
+                self.config.local = KEY_FILE;
+                self.submit(false, false).await;
+                assert!(self.is_complete, "the rescue failed");
+            } else if advice.contains("then restart") || advice.contains("then recreate") {
+                self.restart(advice.contains("recreate")).await;
+                if self.is_complete && self.config.local > 2 {
+                    self.history.push("proved by a restart".into());
+                }
+            } else if advice.contains("delete the old local keys")
+                || advice.contains("the only key")
+            {
+                return self.delete_obsolete_keys(&advice).await;
+            } else {
+                return assert!(
+                    advice.contains("`mintmark doctor`"),
+                    "unknown advice: {advice}"
+                );
+            }
+        }
+    }
+
+    async fn delete_obsolete_keys(&mut self, advice: &str) {
+        for (original, copy) in LOCAL_KEYS {
+            if !advice.contains(&format!("keep {},", self.source(copy))) {
+                self.put(original, None);
+            }
+        }
+        if advice.contains("remove `kek.services`") {
+            self.config.tables = [false; 2];
+            self.services.iter().for_each(FakeKey::replace_key);
+        }
+        assert!(
+            self.opens_with(self.config).await,
+            "the new key does not work"
+        );
+        assert_eq!(self.read("/data/vault.key.staged"), None);
+    }
+
+    async fn check_doctor(&mut self) {
+        let (host, settings) = (self.machine.host(), self.settings(self.config));
+        let check = self
+            .vault
+            .as_ref()
+            .unwrap()
+            .check_unseal(&host, &|| Ok(settings.clone()))
+            .await;
+        if check.problem.is_empty() && !check.unverified {
+            assert!(self.opens_with(self.config).await, "{check:?}");
+        } else if self.config.local <= 2 {
+            assert!(!self.opens_with(self.config).await, "{check:?}");
+        }
+    }
+
+    async fn migrate_on_failing_disk(&mut self) {
+        let disk = &self.machine.disk;
+        match self.draw(2) {
+            0 => disk.cut_power_at_operation(disk.operations().total() + self.draw(24) as u64),
+            _ => disk.fail_after(DiskOperation::SyncFolder, self.draw(3) as u64),
+        }
+        self.submit(self.draw(2) == 0, false).await;
+        self.machine.disk.clear_planned_faults();
+        if !self.machine.disk.is_alive() {
+            self.history.push("power cut".into());
+            self.restart(true).await;
+        }
+    }
+
+    fn lose_key(&mut self) {
+        self.history.push("a key is lost".into());
+        match self.draw(4) {
+            0 => self.put(LOCAL_KEYS[self.config.local].0, None),
+            1 => self.create_key(self.config.local),
+            2 => self.services[self.draw(2)].replace_key(),
+            _ => self.services.iter().for_each(FakeKey::replace_key),
+        }
+    }
+
+    async fn step(&mut self) {
+        let was_safe = self.working_config().await.is_some();
+        match self.draw(16) {
+            0 | 1 => return self.lose_key(),
+            2 => self.set_outages([self.draw(3) == 0, self.draw(3) == 0]),
+            3..=5 => self.edit_config(),
+            6 | 7 => {
+                let missing =
+                    (0..LOCAL_KEYS.len()).filter(|key| self.read(LOCAL_KEYS[*key].0).is_none());
+                missing.for_each(|key| self.create_key(key));
+            }
+            8 | 9 if was_safe => self.restart(self.draw(2) == 0).await,
+            10 if was_safe => self.migrate_on_failing_disk().await,
+            11 => {
+                let before = self.read(VAULT);
+                self.submit(false, true).await;
+                assert_eq!(self.read(VAULT), before);
+            }
+            12 => self.run_keeper().await,
+            _ => {
+                self.submit(self.draw(3) == 0, false).await;
+                if self.draw(3) > 0 {
+                    self.follow_advice().await;
+                }
+            }
+        }
+        assert!(
+            !was_safe || self.working_config().await.is_some(),
+            "a working key was given up"
+        );
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.history.join("\n"));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operator_who_follows_the_advice_never_loses_the_vault() {
+    let mut unseen = BTreeSet::from([
+        "proved by a restart",
+        "then restart",
+        "then recreate",
+        "do not restart this server",
+        "keep the current key",
+        "the server is sealed",
+        "power cut",
+        "delete the old local keys",
+    ]);
+    for seed in 0..sample_or_exhaustive(40, 500) {
+        let mut world = Box::pin(World::new(seed)).await;
+        for _ in 0..30 {
+            Box::pin(world.step()).await;
+            world.check_doctor().await;
+        }
+        unseen.retain(|event| !world.history.iter().any(|line| line.contains(event)));
+    }
+    assert!(unseen.is_empty(), "no seed reached {unseen:?}");
+}

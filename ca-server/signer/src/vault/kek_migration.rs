@@ -1,0 +1,342 @@
+//! Reseals the vault under another KEK, and tells the operator what to do next (decision 0135).
+//!
+//! The vault file is replaced only after the new key has been proved. Key services and ordinary files are proved at
+//! once. Any other key seals a staged file first, and is proved when it decrypts that file at a later start.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mintmark_key_services::ErrorKind;
+use mintmark_proto::mintmark::state::v1::KekMigration;
+use mintmark_runtime::disk::{Disk, MODE_SECRET};
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::host::Host;
+
+use super::kek::lifetime::KeyLifetime;
+use super::kek::{KekError, KekSettings, SealedKeyPair, staged_file};
+use super::kek_keeper::LoadSettings;
+use super::next_start::try_local_key;
+use super::wrap::VaultKeyPair;
+use super::{Protection, Vault};
+
+/// How long a start counts as proof that the original of a key exists.
+const PROOF_VALIDITY: Duration = Duration::from_mins(15);
+
+const USE_KEY_FILE: &str = "set `kek.file` to a new file in its `keys_dir` as the only local key, and run `mintmark \
+    cluster migrate-kek --to local`";
+
+enum Outcome {
+    Resealed(Box<Protection>),
+    /// The vault already uses the configured key, but the server sees only a copy of it.
+    Skipped,
+    Cancelled,
+}
+
+/// Why a request is still pending.
+struct Obstacle {
+    kind: ErrorKind,
+    problem: String,
+    next_step: String,
+}
+
+impl Obstacle {
+    fn new(problem: String, next_step: &str) -> Self {
+        Self {
+            kind: ErrorKind::Misconfigured,
+            problem,
+            next_step: next_step.to_owned(),
+        }
+    }
+}
+
+impl From<String> for Obstacle {
+    fn from(problem: String) -> Self {
+        Self::new(
+            problem,
+            "fix the problem, and run `mintmark doctor` before any restart",
+        )
+    }
+}
+
+impl From<KekError> for Obstacle {
+    fn from(error: KekError) -> Self {
+        let mut obstacle = Self::from(describe_with_causes(&error));
+        match error {
+            KekError::Service { source, .. } => obstacle.kind = source.kind,
+            KekError::NoLocalKey => {
+                obstacle.next_step = format!(
+                    "provide it, and run `mintmark doctor` before any restart. Or {USE_KEY_FILE}"
+                );
+            }
+            _ => {}
+        }
+        obstacle
+    }
+}
+
+/// Records the last completed request. Older releases reject that field in a vault file with a local key.
+fn completion_file(vault_file: &Path) -> PathBuf {
+    vault_file.with_added_extension("migrated")
+}
+
+/// Returns the time of the last request that must not run again, or 0.
+pub(super) fn last_completed(disk: &dyn Disk, vault_file: &Path, sealed: &SealedKeyPair) -> i64 {
+    // A request is complete only once the staged file is gone.
+    if sealed.read_staged(disk).is_some() {
+        return 0;
+    }
+    let recorded = disk.read(&completion_file(vault_file)).unwrap_or_default();
+    let recorded = String::from_utf8_lossy(&recorded).parse().ok();
+    sealed.migration_at_ms.max(recorded).unwrap_or_default()
+}
+
+impl Vault {
+    /// Attempts a migration once and records the result. The error determines the delay before the next attempt.
+    pub(super) async fn migrate(
+        &self,
+        host: &Host,
+        migration: KekMigration,
+        load_settings: LoadSettings<'_>,
+    ) -> Result<(), ErrorKind> {
+        let outcome = Box::pin(self.attempt(host, migration, load_settings)).await;
+        let mut state = self.lock();
+        state.health.migration_at_ms = migration.requested_at_ms;
+        state.health.migration_cancelled = migration.cancel;
+        state.health.migration_skipped = matches!(outcome, Ok(Outcome::Skipped));
+        state.health.migration_next_step = match outcome {
+            Ok(Outcome::Resealed(protection)) => {
+                let services = protection.sealed.service_names();
+                tracing::info!(?services, "resealed the vault");
+                state.protection = Arc::new(*protection);
+                state.reset_copy_health(host.clock.now().unix_millis());
+                advice_after_reseal(&state.protection)
+            }
+            Ok(Outcome::Skipped) => format!(
+                "keep the current key. If its original has been replaced or deleted, do not restart: {USE_KEY_FILE}"
+            ),
+            Ok(Outcome::Cancelled) => {
+                "run `mintmark doctor` before any restart, in case `kek` was edited".to_owned()
+            }
+            Err(Obstacle {
+                kind,
+                problem,
+                next_step,
+            }) => {
+                if state.health.migration_error != problem {
+                    tracing::warn!(
+                        error = problem,
+                        next_step,
+                        "the migration of the key-encryption key is pending"
+                    );
+                }
+                state.health.migration_error = problem;
+                state.health.migration_next_step = next_step;
+                return Err(kind);
+            }
+        };
+        state.health.migration_error.clear();
+        Ok(())
+    }
+
+    async fn attempt(
+        &self,
+        host: &Host,
+        migration: KekMigration,
+        load_settings: LoadSettings<'_>,
+    ) -> Result<Outcome, Obstacle> {
+        let pair = self.lock().pair.clone();
+        let outcome = match pair {
+            _ if migration.cancel => self.cancel(host, load_settings).await?,
+            None => {
+                let next_step = "restore its previous key and `kek` section; `mintmark doctor` shows what is missing";
+                let obstacle = Obstacle::new("the server is sealed".to_owned(), next_step);
+                return Err(Obstacle {
+                    kind: ErrorKind::Unavailable,
+                    ..obstacle
+                });
+            }
+            Some(pair) if migration.to_key_services => {
+                let settings = load_settings()?;
+                let sealed = SealedKeyPair::seal_wrapped(
+                    &self.file,
+                    &pair,
+                    &settings.services,
+                    &*host.entropy,
+                );
+                let mut sealed = sealed.await?;
+                sealed.migration_at_ms = Some(migration.requested_at_ms);
+                Outcome::Resealed(Box::new(Protection { sealed, settings }))
+            }
+            Some(pair) => self.prepare_local(host, &pair, load_settings()?).await?,
+        };
+        self.commit(&*host.disk, &outcome, migration)?;
+        Ok(outcome)
+    }
+
+    /// The order of the writes ensures that a crash leaves a vault that opens, and a request that runs again.
+    fn commit(
+        &self,
+        disk: &dyn Disk,
+        outcome: &Outcome,
+        migration: KekMigration,
+    ) -> Result<(), KekError> {
+        if let Outcome::Resealed(protection) = outcome {
+            protection.sealed.write(disk)?;
+        }
+        let path = staged_file(&self.file);
+        if let Err(source) = disk.remove_file(&path)
+            && source.kind() != io::ErrorKind::NotFound
+        {
+            return Err(KekError::Write { path, source });
+        }
+        self.lock().staged_opened_at = None;
+        let (path, time) = (
+            completion_file(&self.file),
+            migration.requested_at_ms.to_string(),
+        );
+        let written = disk.write_atomic(&path, time.as_bytes(), MODE_SECRET);
+        written.map_err(|source| KekError::Write { path, source })
+    }
+
+    async fn cancel(
+        &self,
+        host: &Host,
+        load_settings: LoadSettings<'_>,
+    ) -> Result<Outcome, Obstacle> {
+        let stored = self.read_stored(host)?;
+        if !stored.has_same_kek(&self.protection().sealed) {
+            let problem = "the vault file has already been replaced".to_owned();
+            return Err(Obstacle::new(
+                problem,
+                "run the migration again, in either direction",
+            ));
+        }
+        // The staged file may be the only one that still opens.
+        if stored.read_staged(&*host.disk).is_some() {
+            let opened = self.try_keys(host, &stored, &load_settings()?).await;
+            opened.map_err(|problem| {
+                Obstacle::new(problem, "restore its previous key and `kek` section")
+            })?;
+        }
+        Ok(Outcome::Cancelled)
+    }
+
+    async fn prepare_local(
+        &self,
+        host: &Host,
+        pair: &VaultKeyPair,
+        settings: KekSettings,
+    ) -> Result<Outcome, Obstacle> {
+        let instance = match settings.local_lifetime(&*host.disk, &self.file) {
+            KeyLifetime::Process => None,
+            KeyLifetime::Instance(id) => Some(id),
+            KeyLifetime::Durable => {
+                settings
+                    .local
+                    .create_if_absent(&*host.disk, &*host.entropy)?;
+                let sealed = match self.stored_under(host, &settings).await {
+                    Some(stored) => stored,
+                    None => seal_locally(host, &self.file, pair, &settings)?,
+                };
+                return Ok(Outcome::Resealed(Box::new(Protection { sealed, settings })));
+            }
+        };
+        match self.stored_under(host, &settings).await {
+            Some(stored) if stored.has_same_kek(&self.protection().sealed) => Ok(Outcome::Skipped),
+            _ => self.stage_or_promote(host, pair, settings, instance).await,
+        }
+    }
+
+    /// Returns the vault file if the local key already decrypts it.
+    async fn stored_under(&self, host: &Host, settings: &KekSettings) -> Option<SealedKeyPair> {
+        let stored = self.read_stored(host).ok()?;
+        try_local_key(host, &stored, &settings.local).await.ok()?;
+        Some(stored)
+    }
+
+    async fn stage_or_promote(
+        &self,
+        host: &Host,
+        pair: &VaultKeyPair,
+        settings: KekSettings,
+        instance: Option<String>,
+    ) -> Result<Outcome, Obstacle> {
+        let mut staged = self.protection().sealed.read_staged(&*host.disk);
+        if let Some(file) = &staged
+            && try_local_key(host, file, &settings.local).await.is_err()
+        {
+            staged = None;
+        }
+        let is_staged = staged
+            .as_ref()
+            .is_some_and(|file| file.staged_in == instance);
+        if let Some(staged) = staged
+            && self.has_just_opened_staged()
+            && (instance.is_none() || staged.staged_in != instance)
+        {
+            let sealed = staged.promote(&self.file);
+            return Ok(Outcome::Resealed(Box::new(Protection { sealed, settings })));
+        }
+        let has_fallback = self.previous_key_works(host, &settings).await;
+        let next_step = match (has_fallback, &instance) {
+            (true, None) => "make sure that the original exists, then restart this server".to_owned(),
+            (true, Some(_)) => "make sure that the original exists, then recreate this server's pod or container, or \
+                else reboot its machine".to_owned(),
+            (false, _) => format!("do not restart this server, because its previous key cannot be verified either: {USE_KEY_FILE}"),
+        };
+        // Never overwrite the only file that is known to open.
+        if !is_staged && (has_fallback || self.lock().staged_opened_at.is_none()) {
+            let mut staged = seal_locally(host, &staged_file(&self.file), pair, &settings)?;
+            staged.staged_in = instance;
+            self.lock().staged_opened_at = None;
+            staged.write(&*host.disk)?;
+        }
+        let problem = format!(
+            "{} is a temporary copy, and no restart has proved that its original exists",
+            settings.local
+        );
+        Err(Obstacle::new(problem, &next_step))
+    }
+
+    /// Only the first attempt after a start counts, because the operator may have acted on its result since.
+    fn has_just_opened_staged(&self) -> bool {
+        let state = self.lock();
+        state.health.migration_at_ms == 0
+            && state
+                .staged_opened_at
+                .is_some_and(|at| at.elapsed() < PROOF_VALIDITY)
+    }
+
+    /// Returns true if the vault could still be opened after a restart in which the new key turns out to be missing.
+    async fn previous_key_works(&self, host: &Host, settings: &KekSettings) -> bool {
+        let (Ok(stored), previous) = (self.read_stored(host), self.protection()) else {
+            return false;
+        };
+        let settings = match stored.is_wrapped() {
+            true => settings,
+            false if self.has_durable_key(host, &previous.settings) => &previous.settings,
+            false => return false,
+        };
+        self.try_keys(host, &stored, settings).await.is_ok()
+    }
+}
+
+fn seal_locally(
+    host: &Host,
+    file: &Path,
+    pair: &VaultKeyPair,
+    settings: &KekSettings,
+) -> Result<SealedKeyPair, KekError> {
+    SealedKeyPair::seal_locally(&*host.disk, file, pair, &settings.local, &*host.entropy)?
+        .ok_or(KekError::NoLocalKey)
+}
+
+fn advice_after_reseal(protection: &Protection) -> String {
+    match protection.sealed.is_wrapped() {
+        true => "remove any local key from `kek` and from the unit or chart. Once `mintmark doctor` passes on every server, \
+            delete the old local keys; keep the credentials of the key services".to_owned(),
+        false => format!("keep {}, which is now the only key, and remove `kek.services` from the configuration", protection.settings.local),
+    }
+}

@@ -1,0 +1,342 @@
+//! `apply` gives and keeps only the access that the files declare.
+
+use super::{Cluster, entry};
+
+const GRANT: &str = "grants: [{who: ['oidc:group:ops'], role: auditor}]\n";
+const READS: &str = "secrets: [{name: db, allow: ['spiffe://example.org/web']}]\n";
+const PRUNE: &str = "apply -f a.yaml --prune";
+
+impl Cluster {
+    pub(super) fn with_secret() -> Self {
+        let cluster = Self::start();
+        cluster.write("value", "hunter2");
+        cluster.run(0, "secret put db --file value");
+        cluster
+    }
+
+    fn declare(&self, owner: &str, entries: &str, more: &str) {
+        self.write(
+            &format!("{owner}.yaml"),
+            format!("owner: {owner}\n{more}entries:\n{entries}"),
+        );
+    }
+
+    fn id_of(&self, uid: u32) -> String {
+        let found = self.json(0, &format!("entry list --selector unix:uid:{uid}"));
+        found[0]["id"].as_str().unwrap().to_owned()
+    }
+
+    fn readers(&self) -> Vec<String> {
+        serde_json::from_value(self.json(0, "dump secrets")["secrets"][0]["allow"].take()).unwrap()
+    }
+}
+
+fn web(uid: u32, more: &str) -> String {
+    entry("web", more).replace("uid:1", &format!("uid:{uid}"))
+}
+
+#[test]
+fn an_ambiguous_edit_is_refused_until_the_files_have_ids() {
+    let cluster = Cluster::with_secret();
+    cluster.declare("a", &(web(1, "") + &web(2, "")), "");
+    cluster.run(0, PRUNE);
+    let [app, sidecar] = [1, 2].map(|uid| cluster.id_of(uid));
+    cluster.run(0, &format!("secret allow db {app}"));
+    let before = cluster.run(0, "dump");
+    for uids in [&[3, 4][..], &[2, 3], &[3, 1], &[3]] {
+        cluster.declare(
+            "a",
+            &String::from_iter(uids.iter().map(|uid| web(*uid, ""))),
+            "",
+        );
+        cluster.refuses(1, PRUNE, "MM-3837");
+        cluster.refuses(6, &format!("entry {PRUNE}"), "MM-3837");
+        assert_eq!(cluster.run(0, "dump"), before);
+    }
+    cluster.declare(
+        "a",
+        &(web(3, &format!(", id: {app}")) + &web(4, &format!(", id: {sidecar}"))),
+        "",
+    );
+    cluster.run(0, PRUNE);
+    assert_eq!(cluster.readers(), [cluster.id_of(3)]);
+}
+
+#[test]
+fn a_secret_is_withdrawn_before_its_entry_matches_other_processes() {
+    let cluster = Cluster::with_secret();
+    cluster.declare("a", &web(1, ""), READS);
+    cluster.run(0, PRUNE);
+    cluster.declare("a", &web(2, ""), "secrets: [{name: db, allow: []}]\n");
+    cluster.refuses(1, "apply -f a.yaml", "MM-3837");
+    let named = web(2, &format!(", id: {}", cluster.id_of(1)));
+    cluster.write(
+        "named.yaml",
+        format!("owner: a\nsecrets: [{{name: db, allow: []}}]\nentries:\n{named}"),
+    );
+    cluster.refuses(1, "apply -f named.yaml", "would pass on a secret");
+    assert_eq!(
+        cluster.changes(0, PRUNE),
+        ["applied delete secret-access", "applied update entry"]
+    );
+}
+
+#[test]
+fn access_that_the_files_still_mention_is_not_pruned() {
+    let cluster = Cluster::with_secret();
+    cluster.write("plain.yaml", web(1, ", id: web"));
+    cluster.run(0, "entry create -f plain.yaml");
+    cluster.run(0, "secret allow db web");
+    cluster.declare("a", "", READS);
+    assert_eq!(cluster.changes(1, PRUNE), ["failed create secret-access"]);
+
+    cluster.declare("a", &web(2, ""), "");
+    cluster.run(0, PRUNE);
+    cluster.declare("a", &web(3, ""), "moved_to: b\n");
+    assert_eq!(cluster.changes(1, PRUNE), ["failed update entry"]);
+
+    cluster.write(
+        "config/a.yaml",
+        format!("owner: a\nentries:\n{}", web(3, "")),
+    );
+    cluster.write("config/team/a.yaml", web(2, ""));
+    cluster.refuses(2, "entry apply -f config --prune", "team was not searched");
+    cluster.run(0, "entry apply -f config -f config/team --prune");
+    assert_eq!(cluster.count("entry list"), 3);
+}
+
+#[test]
+fn a_grant_without_a_recorded_owner_is_reported_and_can_be_protected() {
+    let cluster = Cluster::start();
+    // As in release 0.4, the grant's ID only begins with the hash of `a`.
+    cluster.write("a/grant.yaml", GRANT);
+    cluster.run(0, "apply -f a");
+    cluster.write("ended.yaml", GRANT.replace('}', ", until: 2020-01-01}"));
+    cluster.refuses(0, "apply -f ended.yaml", "stays in effect");
+    cluster.declare("a", "", &format!("{GRANT}adopt: true\n"));
+    assert_eq!(
+        cluster.changes(0, PRUNE),
+        ["applied create grant", "applied delete grant"]
+    );
+    cluster.run(0, "diff -f a.yaml --prune");
+    cluster.declare("b", "", GRANT);
+    cluster.refuses(1, "apply -f b.yaml", "MM-3836");
+}
+
+#[test]
+fn other_files_neither_change_nor_prune_an_owners_objects() {
+    let cluster = Cluster::with_secret();
+    cluster.declare("a", &web(1, ", id: web"), &format!("{GRANT}{READS}"));
+    cluster.run(0, PRUNE);
+    cluster.declare("b", &entry("b", ""), "");
+    cluster.run(0, "apply -f b.yaml");
+    let before = cluster.run(0, "dump");
+    cluster.declare("b", &web(1, ", hint: b"), &format!("{GRANT}adopt: true\n"));
+    assert_eq!(
+        cluster.changes(1, "apply -f b.yaml"),
+        ["failed update entry", "failed update grant"]
+    );
+    cluster.declare(
+        "b",
+        &entry("b", ""),
+        "exclusive: [entries]\nsecrets: [{name: db, allow: []}]\n",
+    );
+    cluster.refuses(
+        0,
+        "apply -f b.yaml --prune",
+        "db for spiffe://example.org/web",
+    );
+    cluster.write("plain.yaml", web(1, ", hint: plain"));
+    cluster.refuses(6, "entry apply -f plain.yaml --prune", "MM-3836");
+    assert_eq!(cluster.run(0, "dump"), before);
+
+    cluster.declare("b", "", "secrets: [{name: db, allow: [web]}]\n");
+    cluster.refuses(1, "apply -f b.yaml", "add `exclusive: [secrets]`");
+    cluster.declare(
+        "b",
+        "",
+        "exclusive: [secrets]\nsecrets: [{name: db, allow: []}]\n",
+    );
+    cluster.run(0, "apply -f b.yaml --prune");
+    assert_eq!(cluster.readers(), [""; 0]);
+}
+
+#[test]
+fn access_that_cannot_be_pruned_is_reported() {
+    let cluster = Cluster::with_secret();
+    let both = web(1, "") + &entry("old", "");
+    cluster.declare(
+        "a",
+        &both,
+        &format!("{GRANT}{READS}issuers: [{{name: github}}]\n"),
+    );
+    cluster.run(0, PRUNE);
+    cluster.declare("a", &both, GRANT);
+    cluster.refuses(0, PRUNE, "db for spiffe://example.org/web");
+    cluster.refuses(0, PRUNE, "issuer  github");
+
+    cluster.declare("renamed", &web(1, ""), "");
+    cluster.refuses(1, "apply -f renamed.yaml --prune", "it belongs to a");
+    cluster.declare("renamed", &web(1, ""), "moved_from: a\n");
+    for left in ["example.org/old", "oidc:group:ops"] {
+        cluster.refuses(0, "apply -f renamed.yaml --prune", left);
+    }
+}
+
+#[test]
+fn objects_from_a_dump_are_reported_until_they_are_adopted() {
+    let cluster = Cluster::start();
+    cluster.write("plain.yaml", web(1, "") + &entry("old", ""));
+    cluster.run(0, "entry create -f plain.yaml");
+    cluster.run(0, "grant create --who oidc:group:ops --role auditor");
+    let dump = cluster.run(0, "dump entries grants").0;
+    cluster.declare("a", &web(1, ""), "");
+    for expected in ["Add `adopt: true`", "example.org/old", "oidc:group:ops"] {
+        cluster.refuses(0, PRUNE, expected);
+    }
+    cluster.write("a.yaml", format!("owner: a\nadopt: true\n{dump}"));
+    cluster.run(0, PRUNE);
+    cluster.declare(
+        "a",
+        &web(1, ""),
+        "grants: [{who: ['oidc:group:admins'], role: admin}]\n",
+    );
+    assert_eq!(
+        cluster.changes(0, PRUNE)[1..],
+        ["applied delete grant", "applied delete entry"]
+    );
+}
+
+#[test]
+fn critical_and_denied_entries_hold_back_nothing_else() {
+    let cluster = Cluster::with_secret();
+    cluster.sign_in("admin");
+    let policy = "policy: |\n  package mintmark\n  deny contains \"no\" if \"unix:uid:0\" in input.entry.selectors\n";
+    cluster.declare("a", &entry("old", ""), &format!("{GRANT}{policy}"));
+    cluster.run(0, PRUNE);
+    cluster.run(0, "governance approvals --require 1");
+    let mut entries = String::from_iter((0..30).map(|n| entry(&format!("app/{n}"), "")));
+    entries += &(entry("ops", ", admin: true") + &web(0, "") + &entry("ops2", ", admin: true"));
+    cluster.declare("a", &entries, "secrets: [{name: gone, allow: []}]\n");
+    let line = format!("{PRUNE} --context ci");
+    cluster.refuses(1, &format!("{line} --dry-run"), "34 planned, 2 failed");
+    cluster.refuses(1, &line, "32 applied, 2 pending, 2 failed");
+    assert_eq!(
+        ["entry list", "grant list", "request list"].map(|line| cluster.count(line)),
+        [30, 2, 2]
+    );
+}
+
+#[test]
+fn entry_apply_revokes_before_it_waits_for_an_approval() {
+    let cluster = Cluster::start();
+    cluster.sign_in("admin");
+    cluster.write("a.yaml", entry("old", ""));
+    cluster.run(0, "entry apply -f a.yaml");
+    cluster.run(0, "governance approvals --require 1");
+    cluster.write("a.yaml", entry("ops", ", admin: true") + &web(1, ""));
+    std::thread::scope(|scope| {
+        let run = scope.spawn(|| cluster.output("entry apply -f a.yaml --prune --context ci"));
+        while cluster.count("request list") == 0 && !run.is_finished() {}
+        let entries = cluster.run(0, "dump entries").0;
+        let requests = cluster.json(0, "request list");
+        cluster.run(
+            0,
+            &format!("request deny {}", requests[0]["id"].as_str().unwrap()),
+        );
+        assert!(
+            entries.contains("/web") && !entries.contains("/old"),
+            "{entries}"
+        );
+        assert!(!run.join().unwrap().status.success());
+    });
+}
+
+#[test]
+fn the_callers_admin_grant_outlives_a_move_that_awaits_approval() {
+    let cluster = Cluster::start();
+    let selector = cluster.sign_in("admin");
+    cluster.run(0, "governance approvals --require 1");
+    cluster.declare(
+        "a",
+        "",
+        &format!("moved_from: platform\ngrants: [{{who: ['{selector}'], role: admin}}]\n"),
+    );
+    assert_eq!(
+        cluster.changes(8, "apply -f a.yaml --context ci"),
+        ["pending create grant", "skipped delete grant"]
+    );
+}
+
+#[test]
+fn a_tenant_recreates_its_dump_beside_changes_that_it_may_not_make() {
+    let cluster = Cluster::start();
+    cluster.sign_in("tenant, scope: /acme");
+    let scoped = |text: String| text.replace("example.org/", "example.org/acme/");
+    cluster.declare(
+        "a",
+        &scoped(web(1, "") + &entry("ops", ", admin: true")),
+        GRANT,
+    );
+    cluster.refuses(1, "apply -f a.yaml --context ci", "1 applied, 2 failed");
+    cluster.write("dump.yaml", cluster.run(0, "dump entries --context ci").0);
+    cluster.run(0, &format!("entry delete {}", cluster.id_of(1)));
+    assert_eq!(
+        cluster.changes(0, "apply -f dump.yaml --context ci"),
+        ["applied create entry"]
+    );
+    cluster.run(0, "diff -f dump.yaml --context ci");
+}
+
+#[test]
+fn an_entry_outside_the_files_neither_stops_a_run_nor_gets_a_secret() {
+    let cluster = Cluster::with_secret();
+    cluster.write("trial.yaml", web(2, ""));
+    cluster.run(0, "entry create -f trial.yaml");
+    cluster.declare("a", &web(1, ""), READS);
+    cluster.run(0, PRUNE);
+    assert_eq!(cluster.readers(), [cluster.id_of(1)]);
+
+    // More temporary entries than the default limit of --prune.
+    for uid in 3..14 {
+        let ids = "--spiffe-id spiffe://example.org/web --parent-id spiffe://example.org/node";
+        cluster.run(
+            0,
+            &format!("entry create {ids} --selector unix:uid:{uid} --expires-at 8h"),
+        );
+    }
+    cluster.declare("a", &web(1, ""), "exclusive: [entries]\n");
+    assert_eq!(cluster.changes(0, PRUNE), ["applied delete entry"; 12]);
+}
+
+#[test]
+fn an_incomplete_checkout_is_not_pruned() {
+    let cluster = Cluster::start();
+    cluster.write("config/a.yaml", format!("owner: a\n{GRANT}"));
+    for text in ["# Generated\n", "---\n", "null\n", "{}", "entries:\n"] {
+        cluster.write("config/b.yaml", text);
+        cluster.refuses(2, "apply -f config --prune", "b.yaml declares nothing");
+    }
+    cluster.write("config/b.yaml", "entries: []");
+    let (plan, _) = cluster.run(8, "diff -f config --prune");
+    assert!(plan.contains("until: none → permanent"), "{plan}");
+    cluster.write("config/team/.git", "");
+    cluster.refuses(2, "apply -f config --prune", "team declares nothing");
+}
+
+#[test]
+fn simultaneous_runs_succeed_and_create_each_object_once() {
+    let cluster = Cluster::with_secret();
+    let others = String::from_iter((0..20).map(|n| entry(&format!("app/{n}"), "")));
+    cluster.declare("a", &(web(1, "") + &others), &format!("{GRANT}{READS}"));
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| cluster.run(0, PRUNE));
+        }
+    });
+    assert_eq!(
+        ["entry list", "grant list"].map(|line| cluster.count(line)),
+        [21, 2]
+    );
+    cluster.run(0, "diff -f a.yaml --prune");
+}
