@@ -1,4 +1,4 @@
-//! The long scenarios with the real binaries. Each feature also has a quick test.
+//! The long scenarios with the real binaries, and those that start a cluster for each command.
 
 #![allow(
     clippy::unwrap_used,
@@ -23,8 +23,10 @@ mod importing;
 mod logs;
 mod names;
 mod non_voters;
+mod operators;
 mod policies;
 mod reporting;
 mod rotating;
+mod setup;
 mod unlocking;
 mod upstream;

@@ -115,7 +115,7 @@ fn systemd_understands_the_units() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd");
+    let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd");
     for name in ["mintmark-server.service", "mintmark-agent.service"] {
         let text = std::fs::read_to_string(units.join(name)).unwrap();
         let program = format!("ExecStart={} ", binary::mintmark_binary().display());

@@ -38,7 +38,7 @@ const OTHERS: &str = "openssl ";
 const READY: &str = "Press Ctrl-C to stop.";
 
 fn document(name: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     std::fs::read_to_string(root.join(name)).unwrap()
 }
 

@@ -11,7 +11,7 @@ use serde_json::json;
 
 /// Returns the first policy in the guide.
 fn policy_of_the_guide() -> &'static str {
-    let guide = include_str!("../../../../docs/guides/policies.md");
+    let guide = include_str!("../../../../../docs/guides/policies.md");
     let (_, rest) = guide.split_once("```rego\n").unwrap();
     rest.split_once("```").unwrap().0
 }

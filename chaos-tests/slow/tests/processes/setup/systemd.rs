@@ -94,7 +94,7 @@ fn where_systemd_runs_it_starts_the_units_and_hands_over_the_key() {
             asked.contains(&format!("enable --quiet {unit}\n")),
             "{asked}"
         );
-        let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd");
+        let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd");
         let shipped = std::fs::read_to_string(shipped.join(unit)).unwrap();
         assert_eq!(read(&format!("etc/systemd/system/{unit}")), shipped);
     }
