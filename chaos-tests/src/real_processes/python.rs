@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 use std::process::{Command, Output};
-use std::sync::Mutex;
 use std::time::Duration;
 
 /// How often packages are asked for.
@@ -21,11 +20,11 @@ impl PythonEnvironment {
     /// # Panics
     /// When Python or a package cannot be had: a test that cannot run has to fail, not to pass.
     pub fn create(name: &str, requirements: &[&str]) -> Self {
-        static MAKING: Mutex<()> = Mutex::new(());
-        let _one_at_a_time = MAKING
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
         let directory = super::binary::target_directory().join(format!("venv-{name}"));
+        std::fs::create_dir_all(super::binary::target_directory()).unwrap();
+        // Tests run in several processes, so a mutex is not enough. The lock is outside the directory that is deleted.
+        let lock = std::fs::File::create(directory.with_added_extension("lock")).unwrap();
+        lock.lock().unwrap();
         let wanted = requirements.join("\n");
         let stamp = directory.join("requirements.done");
         if std::fs::read_to_string(&stamp).is_ok_and(|done| done == wanted) {

@@ -60,29 +60,29 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
         .any(|one| one.severity == Severity::Critical);
     findings.extend(check_server_config(&config, path, &**disk));
     findings.extend(founding::missing_marker_finding(&config, path, &**disk));
-    findings.extend(upstream::finding(&config, &context.host).await);
+    let (host, socket) = (&context.host, &config.listen.admin_socket);
+    let connected = host.network.connect_unix(socket).await;
+    let connected = connected.map(|_probe| socket_channel(host, socket));
+    let mut reported = Vec::new();
+    if let Ok(channel) = &connected {
+        let key = server_file::kek_location_hint(&config, path);
+        reported = check_cluster(channel.clone(), Some((path, &key)), context).await;
+    }
+    findings.extend(upstream::finding(&config, host, &reported).await);
     findings.extend(server_file_findings(&config, path, &findings, context));
     findings.extend(aws::access(&config, &context.host).await);
     findings.extend(google_azure::access(&config, &context.host).await);
     findings.push(machine::check_secret_files(&secrets(&config), &**disk));
     let name = config.name.as_str();
     let mut findings: Vec<Finding> = findings.into_iter().map(|one| one.about(name)).collect();
-    match context
-        .host
-        .network
-        .connect_unix(&config.listen.admin_socket)
-        .await
-    {
+    match connected {
         Err(_) if is_full => findings.push(disk_full_finding().about(name)),
         Err(error) => {
             let stopped = founding::lost_data_finding(&config, &**disk)
                 .unwrap_or_else(|| not_running_finding(DaemonRole::Server, path, &error));
             findings.push(stopped.about(name));
         }
-        Ok(_probe) => {
-            let channel = socket_channel(&context.host, &config.listen.admin_socket);
-            let key = server_file::kek_location_hint(&config, path);
-            let mut reported = check_cluster(channel.clone(), Some((path, &key)), context).await;
+        Ok(channel) => {
             kek_credential::verify(&mut reported, &config, path, context);
             let is_down = |one: &Finding| one.id == "running" && one.severity > Severity::Ok;
             if !reported.iter().any(is_down) {

@@ -191,14 +191,16 @@ impl wire::cluster_server::Cluster for ClusterService {
         &self,
         request: Request<wire::GetStatusRequest>,
     ) -> Result<Response<wire::Status>, Status> {
-        let (caller, _) = self
+        let (caller, permit) = self
             .guard
             .authorize(&request, Action::GetClusterStatus)
             .await?;
+        // The check costs every server logins or 256 MiB for a passphrase, so permission to read is not enough.
+        let check_unseal =
+            request.metadata().contains_key(CHECK_UNSEAL_HEADER) && !permit.is_granted_by_role();
         let (commit_probe, frozen) = match request.metadata().contains_key(PROBE_COMMIT_HEADER) {
             true => {
                 // A server that has just stopped responding is still considered reachable for a few seconds.
-                let check_unseal = request.metadata().contains_key(CHECK_UNSEAL_HEADER);
                 let frozen = self.guard.consensus.refresh_member_health(check_unseal);
                 let (probe, frozen) = tokio::join!(self.commit_prober.probe(), frozen);
                 (Some(probe), frozen)
@@ -208,7 +210,15 @@ impl wire::cluster_server::Cluster for ClusterService {
         let now = self.guard.host.clock.now();
         let audit_log = Some(self.audit.growth(now).await);
         let mut turn = self.guard.acquire_query_slot(&caller).await;
-        let status = turn.run_timed(|| self.status.probed_status(&frozen, commit_probe));
+        let mut status = turn.run_timed(|| self.status.probed_status(&frozen, commit_probe));
+        for member in &mut status.members {
+            // An earlier result says nothing about a restart now.
+            if let Some(health) = &mut member.health
+                && (!check_unseal || member.silent)
+            {
+                health.unseal_check = None;
+            }
+        }
         Ok(Response::new(wire::Status {
             audit_log,
             ..status

@@ -430,8 +430,8 @@ pub(crate) struct SealedKeyPair {
     sealed: Vec<u8>,
     /// Empty if a local key seals the pair.
     copies: Vec<KekCopy>,
-    /// The request time of the migration that wrote the copies. The file format for local keys does not store this
-    /// field.
+    /// The request time of the migration that wrote the copies or the staged file. A vault file with a local key does
+    /// not store this field.
     pub migration_at_ms: Option<i64>,
     /// For a staged file, the pod, container or boot in which a restart proves nothing about its key.
     pub staged_in: Option<String>,
@@ -589,6 +589,7 @@ impl SealedKeyPair {
     pub fn promote(self, vault_file: &Path) -> Self {
         Self {
             path: vault_file.to_owned(),
+            migration_at_ms: None,
             staged_in: None,
             ..self
         }

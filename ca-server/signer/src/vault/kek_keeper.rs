@@ -63,10 +63,12 @@ impl KekKeeper {
     /// Runs an unseal check whenever `mintmark doctor` requests one. Never returns.
     async fn serve_unseal_checks(&self, load_settings: LoadSettings<'_>) {
         let health = self.0.consensus.member_health();
+        let last_check = Mutex::new(None);
+        let load_settings = || reload(load_settings, &last_check);
         loop {
             health.unseal_check_requested().await;
             let started = Instant::now();
-            let check = self.0.vault.check_unseal(&self.0.host, load_settings);
+            let check = self.0.vault.check_unseal(&self.0.host, &load_settings);
             let (check, ()) = tokio::join!(check, self.0.vault.credentials.run_now());
             health.set_unseal_check(check);
             sleep(started.elapsed().min(CHECK_PAUSE_MAX)).await;
@@ -80,13 +82,7 @@ impl KekKeeper {
         let mut migration = next_migration(consensus, vault.kek_health().migration_at_ms).await;
         // An operator's request logs in afresh, as a start does. Automatic retries keep its clients.
         let last_attempt = Mutex::new(None::<KekSettings>);
-        let load_settings = || {
-            let (mut settings, mut last) = (load_settings()?, last_attempt.lock());
-            if let Some(last) = &*last {
-                settings.reuse_clients(last);
-            }
-            Ok(last.insert(settings).clone())
-        };
+        let load_settings = || reload(load_settings, &last_attempt);
         loop {
             let Err(cause) = vault.migrate(host, migration, &load_settings).await else {
                 return;
@@ -104,6 +100,18 @@ impl KekKeeper {
             }
         }
     }
+}
+
+/// Loads the settings, but keeps the clients of the `last` load, which know whether their login was rejected.
+fn reload(
+    load: LoadSettings<'_>,
+    last: &Mutex<Option<KekSettings>>,
+) -> Result<KekSettings, String> {
+    let (mut settings, mut last) = (load()?, last.lock());
+    if let Some(last) = &*last {
+        settings.reuse_clients(last);
+    }
+    Ok(last.insert(settings).clone())
 }
 
 /// Waits for a migration of this server that was requested after `after_ms`.

@@ -25,7 +25,7 @@ use super::{Protection, Vault};
 const PROOF_VALIDITY: Duration = Duration::from_mins(15);
 
 const USE_KEY_FILE: &str = "set `kek.file` to a new file in its `keys_dir` as the only local key, and run `mintmark \
-    cluster migrate-kek --to local`";
+    cluster migrate-kek --to local`, which applies to all servers";
 
 enum Outcome {
     Resealed(Box<Protection>),
@@ -169,7 +169,10 @@ impl Vault {
                 sealed.migration_at_ms = Some(migration.requested_at_ms);
                 Outcome::Resealed(Box::new(Protection { sealed, settings }))
             }
-            Some(pair) => self.prepare_local(host, &pair, load_settings()?).await?,
+            Some(pair) => {
+                self.prepare_local(host, &pair, load_settings()?, migration)
+                    .await?
+            }
         };
         self.commit(&*host.disk, &outcome, migration)?;
         Ok(outcome)
@@ -228,7 +231,19 @@ impl Vault {
         host: &Host,
         pair: &VaultKeyPair,
         settings: KekSettings,
+        migration: KekMigration,
     ) -> Result<Outcome, Obstacle> {
+        // If a retry completed under another key, the operator would take the staged key for proved.
+        if let Some(staged) = self.protection().sealed.read_staged(&*host.disk)
+            && staged.migration_at_ms == Some(migration.requested_at_ms)
+            && let Err(problem) = try_local_key(host, &staged, &settings.local).await
+        {
+            return Err(Obstacle::new(
+                format!("the local key has changed since the migration began: {problem}"),
+                "keep the previous key. Correct `kek` or the secret, repeat the migration, and run `mintmark doctor` \
+                 before any restart",
+            ));
+        }
         let instance = match settings.local_lifetime(&*host.disk, &self.file) {
             KeyLifetime::Process => None,
             KeyLifetime::Instance(id) => Some(id),
@@ -245,7 +260,10 @@ impl Vault {
         };
         match self.stored_under(host, &settings).await {
             Some(stored) if stored.has_same_kek(&self.protection().sealed) => Ok(Outcome::Skipped),
-            _ => self.stage_or_promote(host, pair, settings, instance).await,
+            _ => {
+                self.stage_or_promote(host, pair, settings, instance, migration)
+                    .await
+            }
         }
     }
 
@@ -262,6 +280,7 @@ impl Vault {
         pair: &VaultKeyPair,
         settings: KekSettings,
         instance: Option<String>,
+        migration: KekMigration,
     ) -> Result<Outcome, Obstacle> {
         let mut staged = self.protection().sealed.read_staged(&*host.disk);
         if let Some(file) = &staged
@@ -269,9 +288,10 @@ impl Vault {
         {
             staged = None;
         }
+        let (request, is_same_key) = (Some(migration.requested_at_ms), staged.is_some());
         let is_staged = staged
             .as_ref()
-            .is_some_and(|file| file.staged_in == instance);
+            .is_some_and(|file| file.staged_in == instance && file.migration_at_ms == request);
         if let Some(staged) = staged
             && self.has_just_opened_staged()
             && (instance.is_none() || staged.staged_in != instance)
@@ -284,19 +304,23 @@ impl Vault {
             (true, None) => "make sure that the original exists, then restart this server".to_owned(),
             (true, Some(_)) => "make sure that the original exists, then recreate this server's pod or container, or \
                 else reboot its machine".to_owned(),
-            (false, _) => format!("do not restart this server, because its previous key cannot be verified either: {USE_KEY_FILE}"),
+            (false, _) => USE_KEY_FILE.to_owned(),
         };
         // Never overwrite the only file that is known to open.
-        if !is_staged && (has_fallback || self.lock().staged_opened_at.is_none()) {
+        if !is_staged && (has_fallback || is_same_key || self.lock().staged_opened_at.is_none()) {
             let mut staged = seal_locally(host, &staged_file(&self.file), pair, &settings)?;
-            staged.staged_in = instance;
-            self.lock().staged_opened_at = None;
+            (staged.staged_in, staged.migration_at_ms) = (instance, request);
+            if !is_same_key {
+                self.lock().staged_opened_at = None;
+            }
             staged.write(&*host.disk)?;
         }
-        let problem = format!(
-            "{} is a temporary copy, and no restart has proved that its original exists",
-            settings.local
-        );
+        // The CLI of release 0.4 shows only the problem, so the warning belongs there.
+        let detail = match has_fallback {
+            true => "no restart has proved that its original exists",
+            false => "the previous key cannot be verified either, so do not restart this server",
+        };
+        let problem = format!("{} is a temporary copy, and {detail}", settings.local);
         Err(Obstacle::new(problem, &next_step))
     }
 

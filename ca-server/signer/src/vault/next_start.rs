@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures_util::future::{BoxFuture, select_ok};
 use mintmark_proto::mintmark::cluster::v1::UnsealCheck;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -75,28 +74,22 @@ impl Vault {
         let mut settings = settings.clone();
         settings.reuse_clients(&self.protection().settings);
         let services = &settings.services;
-        let mut calls: Vec<BoxFuture<'_, Result<String, String>>> = Vec::new();
+        let mut problems = vec!["no key service unwraps its key".to_owned()];
+        // One at a time, because an abandoned login could fail unrecorded, and repeating it would lock an HSM.
         for name in stored.service_names() {
-            calls.push(Box::pin(async move {
+            let opened = async {
                 // A running client may have a token from a login that would now fail.
-                let login = match services.get(&name) {
-                    Some(service) => service.keep_alive().await.map(drop),
-                    None => Ok(()),
-                };
-                let opened = match login {
-                    Ok(()) => stored.open_copy(&name, services).await,
-                    Err(error) => Err(error),
-                };
-                match opened {
-                    Ok(_) => Ok(format!("kek.services.{name}")),
-                    Err(error) => Err(format!(
-                        "no key service unwraps its key; kek.services.{name}: {error}"
-                    )),
+                if let Some(service) = services.get(&name) {
+                    service.keep_alive().await?;
                 }
-            }));
+                stored.open_copy(&name, services).await
+            };
+            match Box::pin(opened).await {
+                Ok(_) => return Ok(format!("kek.services.{name}")),
+                Err(error) => problems.push(format!("kek.services.{name}: {error}")),
+            }
         }
-        let (name, _) = select_ok(calls).await?;
-        Ok(name)
+        Err(problems.join("; "))
     }
 }
 

@@ -109,10 +109,9 @@ async fn a_periodic_token_is_renewed(vault: &Vault) {
     assert!(!is_renewed());
     let lifetime = key.keep_alive().await.unwrap();
     assert!(is_renewed());
-    assert_eq!(
-        (lifetime.renew_in, lifetime.expiry),
-        (Some(Duration::from_hours(24)), None)
-    );
+    // The reported TTL may be a few seconds short of the period.
+    let minutes = lifetime.renew_in.unwrap().as_secs().div_ceil(60);
+    assert_eq!((minutes, lifetime.expiry), (24 * 60, None));
     assert_fails(
         key.check_sign_permission().await,
         ErrorKind::PermissionDenied,

@@ -153,7 +153,8 @@ fn a_credential_replaces_a_key_only_after_a_restart_has_proved_it() {
         site.kill("a");
         start_with_credentials(site);
         site.wait_for_finding("a", "unseal", "info", "if its original is unchanged");
-        site.refuses("a", TO_LOCAL, &["nothing was migrated"]);
+        let repeated = site.json("a", TO_LOCAL).to_string();
+        assert!(repeated.contains("keep the current key"), "{repeated}");
 
         // The server still has a copy of the deleted credential when the key service is lost.
         site.run("a", TO_SERVICES);

@@ -11,8 +11,18 @@ use mintmark_runtime::host::Host;
 use mintmark_signer::authority::upstream::watch::expires_soon;
 use mintmark_signer::authority::upstream::{Pinned, UpstreamError, UpstreamSetting, probe};
 
-/// Returns the finding for `doctor`, which logs in to a remote upstream and reads its issuer.
-pub async fn finding(config: &Config, host: &Host) -> Option<Finding> {
+/// Returns the finding for `doctor`, which logs in to a remote upstream and reads its issuer. It does not repeat a
+/// login that the server has `reported` as paused, because a few rejected logins lock an AppRole role.
+pub async fn finding(config: &Config, host: &Host, reported: &[Finding]) -> Option<Finding> {
+    let mut own = reported
+        .iter()
+        .filter(|one| one.id == "upstream" && one.about == config.name);
+    if let Some(paused) = own.find(|one| one.what.contains("next automatic login")) {
+        return Some(Finding {
+            severity: Severity::Critical,
+            ..paused.clone()
+        });
+    }
     Box::pin(find(config, host, true)).await
 }
 
@@ -185,7 +195,7 @@ mod tests {
             );
             let secret = key.native().to_pkcs8().unwrap();
             write("/ca.key", &pem::encode(pem::PRIVATE_KEY_LABEL, &secret));
-            let found = finding(&config, &host).await.unwrap();
+            let found = finding(&config, &host, &[]).await.unwrap();
             assert_eq!(found.severity, severity, "{files}, day {day}: {found:?}");
             assert!(found.what.contains(says), "{found:?}");
         }

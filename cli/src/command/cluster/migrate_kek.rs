@@ -157,13 +157,7 @@ fn check_results(
     });
     let problems: Vec<String> = problems.collect();
     if problems.is_empty() {
-        if !members.iter().all(is_skipped) {
-            return Ok(());
-        }
-        // Success would suggest that a credential that was replaced since the start is now in use.
-        return Err(Failure::new("MM-3810", Exit::Failure, "nothing was migrated, and nothing is pending")
-            .with_reason("each server already uses the key that it received at startup, and cannot see its original")
-            .with_next_step(next_steps(members).join("\n")));
+        return Ok(());
     }
     let mut next = "keep all keys, old and new. These servers retry automatically, or at once if you run the command \
         again, and `mintmark doctor` warns until they finish".to_owned();
@@ -250,7 +244,8 @@ fn report(members: &[Member], is_cancelled: bool, context: &Context) -> Result<(
     let describe = |member: &Member| {
         record! { "node_id": member.node_id; "name": member.name; "kek_services": service_names(member) }
     };
-    let title = if is_cancelled { "in use" } else { "migrated" };
+    let is_unchanged = is_cancelled || members.iter().all(is_skipped);
+    let title = if is_unchanged { "in use" } else { "migrated" };
     context.output.print_record(&record! {
         "servers": Vec::from_iter(members.iter().map(describe));
         _: Vec::from_iter(members.iter().map(line)) => label(title);

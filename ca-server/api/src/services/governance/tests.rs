@@ -990,6 +990,26 @@ async fn governance_begins_at_a_server_and_says_how_it_stands() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_auditor_neither_starts_an_unseal_check_nor_sees_an_old_result() {
+    use mintmark_proto::header::{CHECK_UNSEAL_HEADER, PROBE_COMMIT_HEADER};
+    let world = World::new().await;
+    let service = world.server.services.cluster.clone();
+    for (mut request, expected) in [
+        (local_request(cluster::GetStatusRequest {}), true),
+        (world.by(AUDITOR, cluster::GetStatusRequest {}), false),
+    ] {
+        for header in [CHECK_UNSEAL_HEADER, PROBE_COMMIT_HEADER] {
+            request
+                .metadata_mut()
+                .insert(header, "true".parse().unwrap());
+        }
+        let mut status = service.get_status(request).await.unwrap().into_inner();
+        let health = status.members.remove(0).health.unwrap();
+        assert_eq!(health.unseal_check.is_some(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_auditor_may_probe_a_commit_and_nothing_is_written_unless_requested() {
     let world = World::new().await;
     let service = world.server.services.cluster.clone();

@@ -48,6 +48,8 @@ struct World {
     /// Whether the request was reported as complete, after which it must have no further effect.
     is_complete: bool,
     history: Vec<String>,
+    /// Presents copied passphrases as ordinary files, so that the server trusts them as release 0.4 did.
+    disguises_copies: bool,
 }
 
 impl World {
@@ -64,6 +66,7 @@ impl World {
             vault: None,
             request: KekMigration::default(),
             is_complete: true,
+            disguises_copies: false,
             history: vec![format!("seed {seed}")],
         };
         (0..LOCAL_KEYS.len()).for_each(|key| world.create_key(key));
@@ -114,6 +117,7 @@ impl World {
         let source = match path.rsplit_once('/').unwrap() {
             ("/data" | "/etc", "kek") => return KekSource::File(path.into()),
             (_, "kek" | "secret") => return KekSource::SystemdCredential(path.into()),
+            _ if self.disguises_copies => PassphraseSource::File(path.into()),
             (_, "variable") => PassphraseSource::InMemory(self.read(path).map(Into::into)),
             ("/etc", _) => PassphraseSource::File(path.into()),
             _ => PassphraseSource::SystemdCredential(path.into()),
@@ -254,7 +258,12 @@ impl World {
                 self.submit(false, false).await;
                 assert!(self.is_complete, "the rescue failed");
             } else if advice.contains("then restart") || advice.contains("then recreate") {
+                let staged = self.config.local;
                 self.restart(advice.contains("recreate")).await;
+                assert!(
+                    !self.is_complete || self.config.local == staged,
+                    "the migration completed under another key"
+                );
                 if self.is_complete && self.config.local > 2 {
                     self.history.push("proved by a restart".into());
                 }
@@ -283,7 +292,7 @@ impl World {
         }
         assert!(
             self.opens_with(self.config).await,
-            "the new key does not work"
+            "a working key was given up for one that does not work"
         );
         assert_eq!(self.read("/data/vault.key.staged"), None);
     }
@@ -369,6 +378,18 @@ impl Drop for World {
 }
 
 #[tokio::test(start_paused = true)]
+#[should_panic(expected = "a working key was given up")]
+async fn the_model_catches_a_server_that_trusts_a_copy() {
+    for seed in 0..40 {
+        let mut world = Box::pin(World::new(seed)).await;
+        world.disguises_copies = true;
+        for _ in 0..30 {
+            Box::pin(world.step()).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_operator_who_follows_the_advice_never_loses_the_vault() {
     let mut unseen = BTreeSet::from([
         "proved by a restart",
@@ -377,6 +398,7 @@ async fn an_operator_who_follows_the_advice_never_loses_the_vault() {
         "do not restart this server",
         "keep the current key",
         "the server is sealed",
+        "the local key has changed",
         "power cut",
         "delete the old local keys",
     ]);

@@ -233,6 +233,16 @@ async fn a_sealed_vault_backs_off_and_keeps_the_time_of_the_first_failure() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_unseal_check_starts_no_call_that_it_would_abandon() {
+    let (host, keys) = (machine(1).host(), two_keys());
+    let vault = open(&host, &keys).await;
+    let before = keys[1].calls();
+    keys[0].set_delay(MINUTE);
+    let check = vault.check_unseal(&host, &|| Ok(settings(&keys))).await;
+    assert_eq!((&*check.key, keys[1].calls()), ("kek.services.0", before));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_service_does_not_delay_another() {
     let (host, keys) = (machine(1).host(), two_keys());
     open(&host, &keys).await;
@@ -383,6 +393,25 @@ async fn a_key_file_is_durable_unless_it_is_a_copy_or_on_temporary_storage() {
             );
         }
     }
+}
+
+#[test]
+fn servers_that_share_a_key_path_end_up_with_one_key() {
+    let (host, directory) = (Host::os(), tempfile::tempdir().unwrap());
+    let (path, start) = (directory.path().join("kek"), std::sync::Barrier::new(4));
+    let create = || {
+        start.wait();
+        let source = KekSource::File(path.clone());
+        source
+            .create_if_absent(&*host.disk, &*host.entropy)
+            .unwrap();
+        host.disk.read(&path).unwrap()
+    };
+    let keys = std::thread::scope(|scope| {
+        let servers = [(); 4].map(|()| scope.spawn(create));
+        servers.map(|server| server.join().unwrap())
+    });
+    assert!(keys.iter().all(|key| *key == keys[0]));
 }
 
 #[test]
