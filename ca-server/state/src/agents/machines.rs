@@ -67,6 +67,19 @@ fn node_uid(selector: &Selector) -> Option<&str> {
     uid.filter(|_| selector.kind() == "k8s_psat")
 }
 
+/// Returns the ID of a `use_pod_uid` agent's node. The agent's ban also withholds the entries under that ID from pods.
+pub(crate) fn node_of_pod_agent(agent: &SpiffeId, selectors: &Selectors) -> Option<SpiffeId> {
+    let name = agent.path().strip_prefix("/spire/agent/k8s_psat/")?;
+    let (cluster, _) = name.split_once("/pod/")?;
+    let node = selectors.iter().find_map(node_uid)?;
+    SpiffeId::agent_id(
+        agent.trust_domain(),
+        "k8s_psat",
+        &format!("{cluster}/{node}"),
+    )
+    .ok()
+}
+
 /// Returns the ID of an EKS Pod Identity agent without the UUID, which changes with each refresh of its credentials.
 ///
 /// AWS shortens the pod's name in `eks-CLUSTER-POD-UUID`, so several pods may share this prefix.

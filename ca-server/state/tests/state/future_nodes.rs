@@ -289,6 +289,23 @@ fn a_node_that_may_return_voids_the_requests_that_it_reaches() {
 }
 
 #[test]
+fn lifting_the_ban_of_an_agent_pod_is_a_grant_to_the_pods_of_its_node() {
+    let agent = "/spire/agent/k8s_psat/home/pod/a";
+    for (node, is_own) in [("home/n1", true), ("home/n2", false), ("away/n1", false)] {
+        let mut world = World::new(Variant::Plain);
+        let (cluster, parent) = (&mut world.cluster, format!("/spire/agent/k8s_psat/{node}"));
+        cluster.join(agent, &["k8s_psat:agent_node_uid:n1"]);
+        cluster.create(entry("pod", &parent, CANDIDATE, &["k8s:ns:ci"]));
+        cluster.accept(local_actor(), ban(agent));
+        let ids = policy_input(&world, &evict(agent), LEADS_TO);
+        assert_eq!(ids.contains(&spiffe_id_text(CANDIDATE)), is_own, "{node}");
+        request(&mut world, 1, promotion());
+        world.cluster.accept(local_actor(), evict(agent));
+        assert_eq!(state_of(&world, 1) == RequestState::Void, is_own, "{node}");
+    }
+}
+
+#[test]
 fn lifting_a_ban_needs_an_admin_and_an_approval_of_that_ban() {
     let mut world = World::new(Variant::Plain);
     let (admin, security) = (

@@ -11,6 +11,7 @@ use mintmark_proto::mintmark::node::v1::TpmEnrolment;
 
 use super::edges::{ids_above, is_any_exchanged_agent};
 use super::relations::Budget;
+use crate::agents::machines::node_of_pod_agent;
 use crate::{ConnectedCluster, State};
 
 const KUBERNETES_METHOD: &str = "k8s_psat";
@@ -70,7 +71,9 @@ pub(crate) enum ReturningNode<'a> {
 impl ReturningNode<'_> {
     pub(super) fn may_have_id(self, id: &SpiffeId) -> bool {
         match self {
-            Self::Known(agent, _) => agent == id,
+            Self::Known(agent, selectors) => {
+                agent == id || node_of_pod_agent(agent, selectors).as_ref() == Some(id)
+            }
             Self::OfMethod(own) => method_and_name(id).is_some_and(|(method, _)| method == own),
         }
     }

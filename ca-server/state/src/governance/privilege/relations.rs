@@ -16,6 +16,7 @@ use sha2::{Digest as _, Sha256};
 use super::edges::{ids_above, is_any_exchanged_agent};
 use super::future_nodes::{FutureNodes, ReturningNode};
 use super::{Admission, Gain, Holder, Privilege, Step, Target};
+use crate::agents::machines::node_of_pod_agent;
 use crate::audit::changes::{Fields, selector_list};
 use crate::core::format::FORMAT_FUTURE_NODES;
 use crate::{ConnectedCluster, State};
@@ -165,7 +166,11 @@ impl State {
         let candidates = selectors.iter();
         let candidates = candidates.flat_map(|first| self.entries.aliases_by_first_selector(first));
         let aliases = candidates.filter(|alias| alias.matches(selectors));
-        let ids = std::iter::once(agent).chain(aliases.map(|alias| &alias.spiffe_id));
+        let node = node_of_pod_agent(agent, selectors)
+            .filter(|_| self.format_version() >= FORMAT_FUTURE_NODES);
+        let ids = std::iter::once(agent)
+            .chain(&node)
+            .chain(aliases.map(|alias| &alias.spiffe_id));
         let gains = ids.flat_map(|id| self.gains_of(Holder::Identity(id)));
         reach(gains, agent.as_str(), budget)
     }
