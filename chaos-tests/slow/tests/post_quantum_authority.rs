@@ -125,8 +125,13 @@ fn a_restore_keeps_the_mode_and_the_root_even_if_the_backup_predates_them() {
             &format!("backup create {at}/backup --recipient {recipient}"),
         );
         run(&cluster, "cluster settings --pq full");
-        let [_, before] = next_root(&cluster, "");
+        let [authority, before] = next_root(&cluster, "");
         wait_for_svid(&cluster, &register(&cluster, "before"), &before);
+        // A restored server recovers a newer authority from this file, which the agent updates after a random delay.
+        wait_until("the agent saves the authority", WAIT_MAX, || {
+            let saved = std::fs::read(format!("{at}/data/agent/last-statement.pb")).ok()?;
+            String::from_utf8_lossy(&saved).find(&authority)
+        });
         let log = run_text(&cluster, "audit tail --from 0");
         std::fs::write(format!("{at}/events"), log).unwrap();
 

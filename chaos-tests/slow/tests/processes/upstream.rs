@@ -159,13 +159,13 @@ fn svids_lead_to_the_upstream_root_and_follow_when_it_changes() {
     std::fs::copy(directory.join("first.key"), directory.join("upstream.key")).unwrap();
     wait::wait_until("the wrong key is found", WAIT_MAX, || {
         let found = finding(&cluster)?;
-        assert_eq!(found["severity"], "critical", "{found}");
         assert_eq!(found["about"], "server-1", "{found}");
         assert!(
             found["what"].to_string().contains("upstream.key"),
             "{found}"
         );
-        Some(())
+        // The restart check warns at once, and the leader's next attempt to use the key makes it critical.
+        (found["severity"] == "critical").then_some(())
     });
     files("second");
     wait::wait_until("the right key is noticed", WAIT_MAX, is_well);
