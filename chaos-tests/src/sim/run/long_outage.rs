@@ -126,6 +126,8 @@ impl Simulation<'_> {
         // The replacement of a compromised server's keys rightly remains a finding for minutes.
         let was_compromised = self.dismissed.iter().any(|name| self.may_run_on(name));
         let counts = |one: &Finding| counts(one) && !(was_compromised && one.id == "compromise");
+        // So does a pending request whose object has changed, which the simulated operators never withdraw.
+        let counts = |one: &Finding| counts(one) && one.id != "requests";
         self.until(CLEARS, limit, |this| {
             this.renew_pins();
             let (now, mut world) = (this.sim.elapsed(), this.world.lock());
