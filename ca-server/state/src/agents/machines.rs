@@ -16,6 +16,7 @@ use crate::State;
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_MACHINE_BANS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::privilege::future_nodes::node_uid;
 
 const UUID_LENGTH: usize = 36;
 
@@ -60,24 +61,6 @@ fn is_role_session(agent: &SpiffeId) -> bool {
 fn is_ec2_instance_id(session: &str) -> bool {
     let digits = session.strip_prefix("i-").unwrap_or_default();
     matches!(digits.len(), 8 | 17) && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
-fn node_uid(selector: &Selector) -> Option<&str> {
-    let uid = selector.value().strip_prefix("agent_node_uid:");
-    uid.filter(|_| selector.kind() == "k8s_psat")
-}
-
-/// Returns the ID of a `use_pod_uid` agent's node. The agent's ban also withholds the entries under that ID from pods.
-pub(crate) fn node_of_pod_agent(agent: &SpiffeId, selectors: &Selectors) -> Option<SpiffeId> {
-    let name = agent.path().strip_prefix("/spire/agent/k8s_psat/")?;
-    let (cluster, _) = name.split_once("/pod/")?;
-    let node = selectors.iter().find_map(node_uid)?;
-    SpiffeId::agent_id(
-        agent.trust_domain(),
-        "k8s_psat",
-        &format!("{cluster}/{node}"),
-    )
-    .ok()
 }
 
 /// Returns the ID of an EKS Pod Identity agent without the UUID, which changes with each refresh of its credentials.

@@ -11,7 +11,6 @@ use mintmark_proto::mintmark::node::v1::TpmEnrolment;
 
 use super::edges::{ids_above, is_any_exchanged_agent};
 use super::relations::Budget;
-use crate::agents::machines::node_of_pod_agent;
 use crate::{ConnectedCluster, State};
 
 const KUBERNETES_METHOD: &str = "k8s_psat";
@@ -58,6 +57,24 @@ impl FutureNodes<'_> {
         self.ancestors.iter().any(|id| node.may_have_id(id))
             || self.aliases.values().any(|alias| node.may_match(alias))
     }
+}
+
+pub(crate) fn node_uid(selector: &Selector) -> Option<&str> {
+    let uid = selector.value().strip_prefix("agent_node_uid:");
+    uid.filter(|_| selector.kind() == KUBERNETES_METHOD)
+}
+
+/// Returns the ID of a `use_pod_uid` agent's node. The agent's ban also withholds the entries under that ID from pods.
+pub(super) fn node_of_pod_agent(agent: &SpiffeId, selectors: &Selectors) -> Option<SpiffeId> {
+    let name = agent.path().strip_prefix("/spire/agent/k8s_psat/")?;
+    let (cluster, _) = name.split_once("/pod/")?;
+    let node = selectors.iter().find_map(node_uid)?;
+    SpiffeId::agent_id(
+        agent.trust_domain(),
+        KUBERNETES_METHOD,
+        &format!("{cluster}/{node}"),
+    )
+    .ok()
 }
 
 /// A node that a command allows to attest again.

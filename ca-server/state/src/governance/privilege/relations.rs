@@ -14,9 +14,8 @@ use mintmark_records::leaf::join_token_leaf_subject;
 use sha2::{Digest as _, Sha256};
 
 use super::edges::{ids_above, is_any_exchanged_agent};
-use super::future_nodes::{FutureNodes, ReturningNode};
+use super::future_nodes::{FutureNodes, ReturningNode, node_of_pod_agent};
 use super::{Admission, Gain, Holder, Privilege, Step, Target};
-use crate::agents::machines::node_of_pod_agent;
 use crate::audit::changes::{Fields, selector_list};
 use crate::core::format::FORMAT_FUTURE_NODES;
 use crate::{ConnectedCluster, State};
