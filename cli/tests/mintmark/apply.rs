@@ -148,15 +148,7 @@ impl Cluster {
         self.run(0, "secret put db --file value");
     }
 
-    /// Signs in with an API key as the context `ci`, and returns the key's selector.
-    pub fn sign_in(&self, role: &str) -> String {
-        let key = self.json(0, "key create ci --ttl 1d --write ci.key");
-        let selector = key["selector"].as_str().unwrap().to_owned();
-        self.write(
-            "ci.yaml",
-            format!("owner: platform\ngrants:\n- {{who: [\"{selector}\"], role: {role}}}\n"),
-        );
-        self.run(0, "apply -f ci.yaml");
+    fn add_context(&self) {
         let invitation = self.json(0, "context invite --name ci");
         self.run(
             0,
@@ -166,6 +158,18 @@ impl Cluster {
                 .strip_prefix("mintmark ")
                 .unwrap(),
         );
+    }
+
+    /// Signs in with an API key as the context `ci`, and returns the key's selector.
+    pub fn sign_in(&self, role: &str) -> String {
+        let key = self.json(0, "key create ci --ttl 1d --write ci.key");
+        let selector = key["selector"].as_str().unwrap().to_owned();
+        self.write(
+            "ci.yaml",
+            format!("owner: platform\ngrants:\n- {{who: [\"{selector}\"], role: {role}}}\n"),
+        );
+        self.run(0, "apply -f ci.yaml");
+        self.add_context();
         self.run(0, "login --context ci --api-key-file ci.key");
         selector
     }

@@ -56,7 +56,7 @@ pub fn is_batch(a: &Change, b: &Change) -> bool {
     match (&a.action, &b.action) {
         (Action::CreateEntry(_, a), Action::CreateEntry(_, b)) => a == b,
         (Action::UpdateEntry(..), Action::UpdateEntry(..))
-        | (Action::DeleteEntry(_), Action::DeleteEntry(_)) => true,
+        | (Action::DeleteEntry(_), Action::DeleteEntry(_)) => a.rank() == b.rank(),
         _ => false,
     }
 }

@@ -203,11 +203,16 @@ impl Change {
     ///
     /// Access to secrets is withdrawn first, so that an updated entry cannot carry it to other processes. Other
     /// deletions come last and in reverse order, so that nothing is deleted before the objects that refer to it.
-    pub fn rank(&self) -> (u8, u8, bool) {
+    pub fn rank(&self) -> (u8, u8, u8) {
         match (self.kind, self.verb) {
-            (Kind::Secrets, Verb::Delete) => (0, 0, false),
-            (kind, Verb::Delete) => (2, u8::MAX - kind as u8, false),
-            (kind, verb) => (1, kind as u8, verb == Verb::Update),
+            (Kind::Secrets, Verb::Delete) => (0, 0, 0),
+            (kind, Verb::Delete) => (2, u8::MAX - kind as u8, 0),
+            // An update that depends on its own kind must know the outcome of the others.
+            (kind, Verb::Update) if self.needs.iter().any(|one| one.0 == kind) => {
+                (1, kind as u8, 2)
+            }
+            (kind, Verb::Update) => (1, kind as u8, 1),
+            (kind, Verb::Create) => (1, kind as u8, 0),
         }
     }
 

@@ -269,6 +269,31 @@ fn the_callers_admin_grant_outlives_a_move_that_awaits_approval() {
 }
 
 #[test]
+fn the_callers_admin_entry_outlives_a_replacement_that_is_denied() {
+    let cluster = Cluster::start();
+    let policy = "policy: |\n  package mintmark\n  deny contains \"no\" if \"unix:uid:0\" in input.entry.selectors\n";
+    let entries = web(1, ", id: old, admin: true") + &web(2, ", id: new");
+    cluster.declare("a", &entries, policy);
+    cluster.run(0, "apply -f a.yaml");
+    cluster.run(
+        0,
+        "x509 mint --spiffe-id spiffe://example.org/web --write web",
+    );
+    cluster.add_context();
+    let line = "apply -f a.yaml --context ci --identity ./web";
+    let moved = |uid| web(1, ", id: old") + &web(uid, ", id: new, admin: true");
+    cluster.declare("a", &moved(0), policy);
+    for line in [line, &format!("{line} --dry-run")] {
+        assert_eq!(
+            cluster.changes(1, line),
+            ["failed update entry", "skipped update entry"]
+        );
+    }
+    cluster.declare("a", &moved(2), policy);
+    assert_eq!(cluster.changes(0, line), ["applied update entry"; 2]);
+}
+
+#[test]
 fn a_tenant_recreates_its_dump_beside_changes_that_it_may_not_make() {
     let cluster = Cluster::start();
     cluster.sign_in("tenant, scope: /acme");
