@@ -134,9 +134,12 @@ pub struct Settings {
     /// Audit events that soak creates first, to fill the servers' bounded caches
     #[arg(long, default_value_t = 100_000)]
     pub soak_warm_up_events: usize,
-    /// How long the servers keep audit events in window, which runs eleven times as long
+    /// How long the servers keep audit events in window
     #[arg(long, default_value_t = 15)]
     pub window_seconds: u64,
+    /// How many times that period passes in window
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(3..10_000))]
+    pub windows: u32,
     /// SVIDs per second in window
     #[arg(long, default_value_t = 700.0)]
     pub window_rate: f64,

@@ -16,7 +16,6 @@ use crate::issuance::{DEADLINE, IDENTITIES, LoadAgent};
 use crate::process;
 
 const FIRST_COMPARED: u32 = 2;
-const WINDOWS: u32 = 10;
 const BATCH: usize = 10;
 const MIB: f64 = 1024.0 * 1024.0;
 
@@ -47,12 +46,15 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     }
 
     let window = Duration::from_secs(settings.window_seconds);
-    let (rate, span) = (settings.window_rate / BATCH as f64, window * (WINDOWS + 1));
+    let (rate, span) = (
+        settings.window_rate / BATCH as f64,
+        window * (settings.windows + 1),
+    );
     let load = open_loop(arrivals(rate, span), rate, DEADLINE, move |number| {
         let agent = agents[number % agents.len()].clone();
         async move { Ok(agent.issue(BATCH).await?) }
     });
-    let observing = observe(&mut cluster, window, &recipient, report);
+    let observing = observe(&mut cluster, window, settings.windows, &recipient, report);
     let (latencies, ()) = tokio::try_join!(async { Ok(load.await) }, observing)?;
 
     let (issued, seconds) = (
@@ -78,14 +80,15 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
 async fn observe(
     cluster: &mut Cluster,
     window: Duration,
+    windows: u32,
     recipient: &str,
     report: &mut Report,
 ) -> Result<()> {
     let (started, mut compared) = (Instant::now(), Vec::new());
     let spare = cluster.servers.len() - 1;
-    for number in 1..=WINDOWS {
+    for number in 1..=windows {
         let mut figures = peak_usage(cluster, started + window * number).await?;
-        if [FIRST_COMPARED, WINDOWS].contains(&number) {
+        if [FIRST_COMPARED, windows].contains(&number) {
             figures.push(("backup_mib", backup_bytes(cluster, recipient).await? / MIB));
             figures.push((
                 "start_seconds",
