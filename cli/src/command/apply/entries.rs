@@ -340,6 +340,7 @@ fn prevent_lockout(existing: &[EntryDocument], target: &Target<'_>, plan: &mut P
         let reason = format!("no admin entry would remain for {caller}");
         return plan.refuse(Some(lockout(reason)));
     };
+    // All of them wait, because the caller may obtain its SVID through any of them.
     for change in plan.changes.iter_mut().filter(|one| takes(one)) {
         change.needs.push((Kind::Entries, key.clone()));
     }

@@ -10,6 +10,7 @@ use super::execute::{Progress, is_batch};
 use super::plan::{Action, Change, Kind, Status, Target, Verb};
 use super::triage::{Verdict, triage};
 use crate::command::entry::dry_run;
+use crate::command::entry::parents::AgentsByParent;
 use crate::command::entry::warnings::{Outlook, print_warnings_with};
 
 /// Marks the changes that would fail or be skipped in `execute`, and prints the warnings it would produce.
@@ -21,6 +22,52 @@ pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(),
     };
     let (added_federations, removed_federations) =
         (federations(Verb::Create), federations(Verb::Delete));
+    skip_blocked(changes, &[]);
+    // A skipped change must not affect the results of the later ones.
+    let (refusals, agents) = loop {
+        let (refusals, agents) = Box::pin(check(changes, target)).await?;
+        if !skip_blocked(changes, &refusals) {
+            break (refusals, agents);
+        }
+    };
+    for (change, refusal) in changes.iter_mut().zip(refusals) {
+        if change.status == Status::Planned
+            && let Some(failure) = refusal.or_else(|| change.failure.take())
+        {
+            change.fail(failure);
+        }
+    }
+    let outlook = Outlook {
+        added_federations,
+        removed_federations,
+        agents,
+    };
+    print_warnings_with(&super::stored_entries(changes), &outlook, target.context).await;
+    Ok(())
+}
+
+/// Skips the planned changes that depend on one that would not be applied. Returns true if there were any.
+fn skip_blocked(changes: &mut [Change], refusals: &[Option<Failure>]) -> bool {
+    let (mut progress, mut has_skipped) = (Progress::default(), false);
+    for (place, change) in changes.iter_mut().enumerate() {
+        if change.status == Status::Planned && !progress.admit(change) {
+            change.failure = None;
+            has_skipped = true;
+        }
+        let is_refused =
+            change.failure.is_some() || refusals.get(place).is_some_and(Option::is_some);
+        if is_refused || change.status != Status::Planned {
+            progress.record(std::slice::from_ref(change), |_| true);
+        }
+    }
+    has_skipped
+}
+
+/// Sends the planned changes to a server, and returns its error, if any, for each of `changes`.
+async fn check(
+    changes: &[Change],
+    target: &Target<'_>,
+) -> Result<(Vec<Option<Failure>>, AgentsByParent), Failure> {
     let (mut created, mut updated, mut deleted) = (Vec::new(), Vec::new(), Vec::new());
     let (mut entry_places, mut others) = (Vec::new(), Vec::new());
     let planned = changes.iter().enumerate();
@@ -61,26 +108,7 @@ pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(),
             *slot = refusal;
         }
     }
-    let mut progress = Progress::default();
-    for (change, refusal) in changes.iter_mut().zip(refusals) {
-        let refusal =
-            refusal.or_else(|| change.failure.take_if(|_| change.status == Status::Planned));
-        if progress.admit(change)
-            && let Some(failure) = refusal
-        {
-            change.fail(failure);
-        }
-        progress.record(std::slice::from_ref(change), |status| {
-            *status != Status::Planned
-        });
-    }
-    let outlook = Outlook {
-        added_federations,
-        removed_federations,
-        agents: checked.agents,
-    };
-    print_warnings_with(&super::stored_entries(changes), &outlook, target.context).await;
-    Ok(())
+    Ok((refusals, checked.agents))
 }
 
 /// Sets `failure` for the entries that would fail the dry run of all others. `execute` sends them separately too.

@@ -272,7 +272,7 @@ fn the_callers_admin_grant_outlives_a_move_that_awaits_approval() {
 fn the_callers_admin_entry_outlives_a_replacement_that_is_denied() {
     let cluster = Cluster::start();
     let policy = "policy: |\n  package mintmark\n  deny contains \"no\" if \"unix:uid:0\" in input.entry.selectors\n";
-    let entries = web(1, ", id: old, admin: true") + &web(2, ", id: new");
+    let entries = web(1, ", id: old, admin: true") + &web(2, ", id: new") + &entry("gone", "");
     cluster.declare("a", &entries, policy);
     cluster.run(0, "apply -f a.yaml");
     cluster.run(
@@ -280,15 +280,25 @@ fn the_callers_admin_entry_outlives_a_replacement_that_is_denied() {
         "x509 mint --spiffe-id spiffe://example.org/web --write web",
     );
     cluster.add_context();
-    let line = "apply -f a.yaml --context ci --identity ./web";
+    let line = "apply -f a.yaml --prune --context ci --identity ./web";
     let moved = |uid| web(1, ", id: old") + &web(uid, ", id: new, admin: true");
+    // The policy denies the whole request, whereas a duplicate fails only one entry.
+    cluster.declare("a", &moved(1).replacen("uid:1", "uid:3", 1), policy);
+    let (dry_run, held) = (
+        format!("{line} --dry-run"),
+        ["failed update entry", "skipped update entry"],
+    );
+    let expected = |deletion| [&held[..], &[deletion]].concat();
+    assert_eq!(
+        cluster.changes(1, &dry_run),
+        expected("planned delete entry")
+    );
     cluster.declare("a", &moved(0), policy);
-    for line in [line, &format!("{line} --dry-run")] {
-        assert_eq!(
-            cluster.changes(1, line),
-            ["failed update entry", "skipped update entry"]
-        );
-    }
+    assert_eq!(
+        cluster.changes(1, &dry_run),
+        expected("planned delete entry")
+    );
+    assert_eq!(cluster.changes(1, line), expected("applied delete entry"));
     cluster.declare("a", &moved(2), policy);
     assert_eq!(cluster.changes(0, line), ["applied update entry"; 2]);
 }
