@@ -13,7 +13,7 @@ const PAGES: &[(&str, &str)] = pages![
     "configuration",
     "configuration/agent",
     "configuration/server",
-    "decisions/0031-clocks-of-servers",
+    "design/clocks",
     "guides/approvals",
     "guides/audit",
     "guides/audit-archive",
@@ -67,6 +67,11 @@ pub fn find_page(name: &str) -> Option<String> {
     // Links between pages, and messages from older servers, use file names.
     let name = name.split(".md").next()?;
     let name = name.trim_start_matches("../").trim_start_matches("docs/");
+    let name = match name {
+        // Earlier releases advise this name for MM-1315.
+        "decisions/0031-clocks-of-servers" => "design/clocks",
+        name => name,
+    };
     let (_, text) = PAGES.iter().find(|(page, _)| *page == name)?;
     Some(text.trim_end().to_owned())
 }
@@ -77,6 +82,12 @@ mod tests {
 
     use super::*;
     use crate::args::Cli;
+
+    #[test]
+    fn a_renamed_page_is_found_by_its_released_name() {
+        let page = find_page("decisions/0031-clocks-of-servers").unwrap();
+        assert!(page.contains("MM-1315"));
+    }
 
     #[test]
     fn a_page_is_listed_and_found_by_its_file_name_and_hides_no_command() {

@@ -228,11 +228,10 @@ fn messages_do_not_refer_to_files_of_the_repository() {
 }
 
 /// Files that intentionally use command spellings from earlier releases.
-const RELEASED_SPELLINGS_ALLOWED: [&str; 8] = [
+const RELEASED_SPELLINGS_ALLOWED: [&str; 7] = [
     // The list of aliases, and documents about earlier releases.
     "docs/guides/cli.md",
     "docs/upgrading.md",
-    "docs/decisions",
     "docs/record",
     // Scripts extract the printed command, and a colleague may run it with an older client.
     "cli/common/src/invitation.rs",

@@ -218,7 +218,7 @@ fn every_test_that_claims_a_rule_is_listed_below_it() {
 
 #[test]
 fn the_decisions_leave_no_question_open() {
-    let path = root().join("docs/decisions/0003-spec-ambiguities.md");
+    let path = root().join("docs/design/spec-ambiguities.md");
     let text = fs::read_to_string(path).unwrap();
     for number in 1..=DECISIONS {
         let rows = text
