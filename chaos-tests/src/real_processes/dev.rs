@@ -78,11 +78,16 @@ impl DevCluster {
     pub fn start_release(release: &Path, arguments: &[&str]) -> Self {
         let temporary = tempfile::Builder::new().prefix("mm").tempdir().unwrap();
         let directory = temporary.path().to_owned();
-        Self::spawn(release, directory, arguments, Some(temporary))
+        Self::spawn(release, directory, arguments, Some(temporary)).wait_until_serving()
     }
 
     /// Starts a cluster on a directory that outlives it.
     pub fn start_in(directory: &Path, arguments: &[&str]) -> Self {
+        Self::spawn_in(directory, arguments).wait_until_serving()
+    }
+
+    /// Like [`Self::start_in`], but does not wait.
+    pub fn spawn_in(directory: &Path, arguments: &[&str]) -> Self {
         Self::spawn(
             binary::mintmark_binary(),
             directory.to_owned(),
@@ -110,16 +115,15 @@ impl DevCluster {
             .stderr(log)
             .spawn()
             .unwrap();
-        let mut dev = Self {
+        Self {
             child,
             directory,
             _temporary: temporary,
-        };
-        dev.wait_until_serving();
-        dev
+        }
     }
 
-    fn wait_until_serving(&mut self) {
+    #[must_use]
+    pub fn wait_until_serving(mut self) -> Self {
         let ready = wait::wait_until("the cluster serves an SVID", START_LIMIT, || {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return Some(Err(status));
@@ -131,6 +135,7 @@ impl DevCluster {
         if let Err(status) = ready {
             panic!("the cluster ended with {status}:\n{}", self.output());
         }
+        self
     }
 
     /// The cluster's output so far.

@@ -4,21 +4,36 @@
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    clippy::print_stderr,
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "tests"
 )]
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use chaos_tests::real_processes::cluster::current_uid;
 use chaos_tests::real_processes::dev::DevCluster;
-use chaos_tests::real_processes::release;
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/samples");
+
+/// The kinds of object with a recorded `mintmark KIND list`, and the first format whose sample has one.
+const KINDS: [(&str, u32); 8] = [
+    ("entry", 1),
+    ("grant", 4),
+    ("secret", 5),
+    ("issuer", 5),
+    ("federation", 5),
+    ("incident", 5),
+    ("tpm", 7),
+    ("kubernetes", 7),
+];
 
 /// A directory of `mintmark dev --dir` as an earlier release left it.
-fn unpacked(samples: &Path, name: &str, to: &Path) -> PathBuf {
+fn unpack(samples: &Path, name: &str, to: &Path) -> PathBuf {
     let archive = samples.join(format!("{name}.tar.gz"));
     let unpacked = Command::new("tar")
         .arg("-xzf")
@@ -38,6 +53,19 @@ fn unpacked(samples: &Path, name: &str, to: &Path) -> PathBuf {
     directory
 }
 
+/// Starts an unpacked sample. Its entries select root, so this user needs another one to get an SVID.
+fn start(directory: &Path) -> DevCluster {
+    let dev = DevCluster::spawn_in(directory, &[]);
+    let create = format!(
+        "entry create --parent-id spiffe://gold.test/node/dev --spiffe-id spiffe://gold.test/tester --selector unix:uid:{}",
+        current_uid()
+    );
+    let socket = directory.join("admin/server-1.sock");
+    let socket = ["--server-socket", socket.to_str().unwrap()];
+    dev.json(&Vec::from_iter(create.split(' ').chain(socket)));
+    dev.wait_until_serving()
+}
+
 fn lines(text: &[u8]) -> Vec<Value> {
     let text = std::str::from_utf8(text).unwrap();
     text.lines()
@@ -53,19 +81,14 @@ fn has_fields_of(now: &Value, before: &Value) -> bool {
 }
 
 /// Starts the sample clusters of a format, and compares them with the recorded output of `mintmark KIND list`.
-fn check_samples_open(format: u32, kinds: &[&str]) {
-    let samples = release::shared_path(&format!("fixtures/format-{format}"));
-    if !samples.exists() {
-        // Other tests generate data with each release and upgrade it.
-        eprintln!("skipped: {} is missing", samples.display());
-        return;
-    }
+fn check_samples_open(format: u32) {
+    let samples = Path::new(SAMPLES).join(format!("format-{format}"));
     for (name, number) in [("one-server", 1), ("three-servers", 3)] {
         let temporary = tempfile::Builder::new().prefix("mm").tempdir().unwrap();
-        let dev = DevCluster::start_in(&unpacked(&samples, name, temporary.path()), &[]);
+        let dev = start(&unpack(&samples, name, temporary.path()));
         let read = |file: String| std::fs::read(samples.join(file)).unwrap();
 
-        for &kind in kinds {
+        for (kind, _) in KINDS.into_iter().filter(|(_, since)| *since <= format) {
             let file = if format == 1 { "entries" } else { kind };
             let recorded: Vec<Value> =
                 serde_json::from_slice(&read(format!("{file}-{number}.json"))).unwrap();
@@ -76,10 +99,24 @@ fn check_samples_open(format: u32, kinds: &[&str]) {
                 assert!(is_kept, "{name} lost {before}: {listed}");
             }
         }
+        for (command, since) in [
+            (["cluster", "settings"], 4),
+            (["governance", "approvals"], 5),
+        ] {
+            if since <= format {
+                let before = read(format!("{}-{number}.json", command[1]));
+                let (before, now) = (serde_json::from_slice(&before).unwrap(), dev.json(&command));
+                assert!(has_fields_of(&now, &before), "{name} lost {before}: {now}");
+            }
+        }
+        if format >= 5 {
+            let policy = dev.run(&["policy", "show"]).stdout;
+            assert_eq!(policy, read(format!("policy-{number}.txt")), "{name}");
+        }
         let leaves = lines(&read(format!("audit-{number}.jsonl")));
         let tail = dev.run(&["audit", "tail", "--from", "0", "-o", "json"]);
         let tail = lines(&tail.stdout);
-        assert!(tail.len() > leaves.len(), "a start is a cold start");
+        assert!(tail.len() > leaves.len(), "{name} lost audit events");
         for (before, now) in leaves.iter().zip(&tail) {
             for (key, value) in before.as_object().unwrap() {
                 assert_eq!(now[key], *value, "{name}: {key} of {before}");
@@ -101,44 +138,52 @@ fn check_samples_open(format: u32, kinds: &[&str]) {
     }
 }
 
+/// A cluster tolerates some damage, such as in free pages or in the agent's cache, so starting it is not enough.
 #[test]
-fn data_of_the_first_release_open_with_all_they_hold() {
-    check_samples_open(1, &["entry"]);
-}
-
-#[test]
-fn data_of_release_0_2_open_with_all_they_hold() {
-    check_samples_open(4, &["entry", "grant"]);
-}
-
-#[test]
-fn data_of_release_0_3_open_with_all_they_hold() {
-    check_samples_open(
-        5,
-        &[
-            "entry",
-            "grant",
-            "secret",
-            "issuer",
-            "federation",
-            "incident",
-        ],
+fn no_sample_is_changed_missing_or_unlisted() {
+    let children = |path: &Path| {
+        std::fs::read_dir(path)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
+    let found: BTreeSet<String> = children(Path::new(SAMPLES))
+        .filter(|path| path.is_dir())
+        .flat_map(|format| children(&format))
+        .map(|file| {
+            let hash = hex::encode(Sha256::digest(std::fs::read(&file).unwrap()));
+            format!("{hash}  {}", file.strip_prefix(SAMPLES).unwrap().display())
+        })
+        .collect();
+    let listed = std::fs::read_to_string(Path::new(SAMPLES).join("SHA256SUMS")).unwrap();
+    let listed = listed.lines().map(str::to_owned).collect();
+    let differing = Vec::from_iter(found.symmetric_difference(&listed));
+    assert!(
+        differing.is_empty(),
+        "samples differ from SHA256SUMS; restore them with `git restore chaos-tests/samples`: {differing:#?}"
     );
 }
 
 #[test]
-fn data_of_release_0_4_open_with_all_they_hold() {
-    check_samples_open(
-        7,
-        &[
-            "entry",
-            "grant",
-            "secret",
-            "issuer",
-            "federation",
-            "incident",
-            "tpm",
-            "kubernetes",
-        ],
-    );
+fn data_of_release_0_1_opens_without_loss() {
+    check_samples_open(1);
+}
+
+#[test]
+fn data_of_release_0_2_opens_without_loss() {
+    check_samples_open(4);
+}
+
+#[test]
+fn data_of_release_0_3_opens_without_loss() {
+    check_samples_open(5);
+}
+
+#[test]
+fn data_of_release_0_4_opens_without_loss() {
+    check_samples_open(7);
+}
+
+#[test]
+fn data_of_release_0_5_opens_without_loss() {
+    check_samples_open(8);
 }
