@@ -13,7 +13,7 @@ use std::process::Command;
 use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::cluster::{DaemonCluster, WAIT_MAX, current_uid};
 use chaos_tests::real_processes::operator::{complaint, mintmark, words};
-use chaos_tests::real_processes::release::fourth_release_binary;
+use chaos_tests::real_processes::release::RELEASE_0_4;
 use chaos_tests::real_processes::remote_user::RemoteUser;
 use chaos_tests::real_processes::wait::wait_until;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
@@ -119,7 +119,7 @@ impl Operator {
     }
 
     fn run_release_0_4(&self, arguments: &[&str]) {
-        let old = fourth_release_binary().expect("set BUILD_OLD_RELEASES=1");
+        let old = RELEASE_0_4.binary();
         let current = self.user.command(&[]);
         let variables = current
             .get_envs()
@@ -212,7 +212,7 @@ fn agents_and_contexts_return_after_a_restore_to_the_previous_mode() {
 #[test]
 fn release_0_4_keeps_working_and_its_agent_is_listed_until_it_is_upgraded() {
     let (mut cluster, agent) = start("off", "1h");
-    let release = fourth_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    let release = RELEASE_0_4.binary();
     cluster.set_daemon_binary("agent-2", release);
     let old = cluster.start_new_agent("agent-2");
     let operator = Operator::create(&cluster);

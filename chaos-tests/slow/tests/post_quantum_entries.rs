@@ -7,12 +7,12 @@ use std::process::Command;
 use chaos_tests::real_processes::cluster::WAIT_MAX;
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::operator::words;
-use chaos_tests::real_processes::release::fourth_release_binary;
+use chaos_tests::real_processes::release::RELEASE_0_4;
 use chaos_tests::real_processes::wait::wait_until;
 
 #[test]
 fn a_key_type_that_a_0_4_server_ignores_is_reported() {
-    let release = fourth_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    let release = RELEASE_0_4.binary();
     let dev = DevCluster::start_release(release, &[]);
     let (_, id) = dev.register("web", &[]);
     let output = dev.run(&["entry", "update", &id, "--key-type", "rsa-2048"]);
@@ -22,7 +22,7 @@ fn a_key_type_that_a_0_4_server_ignores_is_reported() {
 
 #[test]
 fn release_0_4_updates_an_entry_without_resetting_its_key_type() {
-    let release = fourth_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    let release = RELEASE_0_4.binary();
     let dev = DevCluster::start(&["--pq", "full"]);
     let (_, id) = dev.register("web", &[]);
     let require = format!("entry update {id} --key-type ml-dsa-65 --require-post-quantum");

@@ -4,7 +4,6 @@
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    clippy::print_stderr,
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "tests"
@@ -113,17 +112,17 @@ fn format_of(cluster: &DaemonCluster, server: &str) -> Value {
 
 #[test]
 fn a_cluster_is_upgraded_under_load_and_goes_back_one_step() {
-    let Some(old) = release::first_release_binary() else {
-        eprintln!("skipped: the first release is not at hand; `.ci/full` builds it");
-        return;
-    };
-    upgrade_under_load(old, 1);
+    upgrade_under_load(&release::RELEASE_0_1);
 }
 
 #[test]
 fn a_cluster_of_release_0_2_is_upgraded_under_load_and_goes_back_one_step() {
-    let old = release::second_release_binary().expect("set BUILD_OLD_RELEASES=1");
-    upgrade_under_load(old, 4);
+    upgrade_under_load(&release::RELEASE_0_2);
+}
+
+#[test]
+fn a_cluster_of_release_0_5_is_upgraded_under_load_and_goes_back_one_step() {
+    upgrade_under_load(&release::RELEASE_0_5);
 }
 
 /// Appends enough audit events to fill a block, and enough log entries for a checkpoint.
@@ -159,10 +158,7 @@ fn has_blocks(cluster: &DaemonCluster, server: &str) -> bool {
 
 #[test]
 fn format_6_is_used_only_after_the_way_back_to_release_0_3_is_closed() {
-    let Some(old) = release::third_release_binary() else {
-        eprintln!("skipped: release 0.3 is not at hand; `.ci/full` builds it");
-        return;
-    };
+    let old = release::RELEASE_0_3.binary();
     let (new, servers) = (binary::mintmark_binary(), ["server-1", "server-2"]);
     let mut cluster = DaemonCluster::create(old, &["--servers", "2"]);
     for name in servers {
@@ -221,8 +217,9 @@ fn format_6_is_used_only_after_the_way_back_to_release_0_3_is_closed() {
     assert!(!cluster.log_of("server-1").contains("damaged on this disk"));
 }
 
-fn upgrade_under_load(old: &Path, old_format: u32) {
-    let new = binary::mintmark_binary();
+fn upgrade_under_load(from: &release::Release) {
+    let (old, new) = (from.binary(), binary::mintmark_binary());
+    let changes_format = from.format < FORMAT_NEWEST;
     let mut cluster = DaemonCluster::create(old, &["--servers", "3"]);
     for name in SERVERS.into_iter().chain(["agent"]) {
         cluster.start(name);
@@ -247,7 +244,7 @@ fn upgrade_under_load(old: &Path, old_format: u32) {
     load.check_in_between(&mut cluster);
     // One server still runs the old release, so nothing may be written that it does not know.
     let early = cluster.run_json_on(Some("server-1"), &["cluster", "finish-upgrade"]);
-    assert_eq!(early, None);
+    assert_eq!(early.is_none(), changes_format, "{early:?}");
     replace(&mut cluster, "server-2", old);
     load.check_in_between(&mut cluster);
     for name in ["server-2", "server-3", "agent"] {
@@ -256,7 +253,7 @@ fn upgrade_under_load(old: &Path, old_format: u32) {
     load.check_in_between(&mut cluster);
     assert_eq!(
         format_of(&cluster, "server-3"),
-        old_format,
+        from.format,
         "there is still a way back"
     );
 
@@ -279,15 +276,17 @@ fn upgrade_under_load(old: &Path, old_format: u32) {
         );
     }
 
-    // From now on, the old release refuses to start, reports why, and causes no damage.
+    // With a newer format, the old release refuses to start, reports why, and causes no damage.
     cluster.stop("server-3");
     cluster.set_daemon_binary("server-3", old);
     cluster.start("server-3");
-    cluster.wait_until_daemon_ends("server-3", |_| {});
-    let said = cluster.log_of("server-3");
-    assert!(said.contains("newer version"), "{said}");
-    cluster.set_daemon_binary("server-3", new);
-    cluster.start("server-3");
+    if changes_format {
+        cluster.wait_until_daemon_ends("server-3", |_| {});
+        let said = cluster.log_of("server-3");
+        assert!(said.contains("newer version"), "{said}");
+        cluster.set_daemon_binary("server-3", new);
+        cluster.start("server-3");
+    }
     cluster.check_guarantees(&SERVERS);
     let said = cluster.log_of("agent");
     assert!(!said.contains("not in the audit log"), "{said}");

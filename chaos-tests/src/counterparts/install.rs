@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use crate::real_processes::binary::{pkcs11_binary, target_directory};
 use crate::real_processes::python::PythonEnvironment;
-use crate::real_processes::release::third_release_binary;
+use crate::real_processes::release::RELEASE_0_3;
 use crate::real_processes::spire::spire_binary;
 
 const VAULT_VERSION: &str = "2.0.1";
@@ -59,9 +59,7 @@ impl Counterpart {
             Self::Swtpm => from_debian("swtpm", "swtpm swtpm-tools tpm2-tools"),
             Self::SoftHsm => from_debian("softhsm2-util", "softhsm2 opensc"),
             Self::Pkcs11Helper => pkcs11_binary().clone(),
-            Self::Release03 => third_release_binary()
-                .expect("set BUILD_OLD_RELEASES=1 to build release 0.3")
-                .to_owned(),
+            Self::Release03 => RELEASE_0_3.binary().to_owned(),
         }
     }
 }

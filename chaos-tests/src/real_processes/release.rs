@@ -1,8 +1,7 @@
-//! The binary of a release, to run beside the present one.
+//! The binaries of earlier releases, which tests run beside the current build.
 //!
-//! The binary is the one that the release's commit produces. A `shared/releases` directory beside
-//! the checkout may have it prebuilt. Otherwise it is built from the Git history, which takes a few
-//! minutes once, and therefore only if `BUILD_OLD_RELEASES` is set.
+//! Each is stored at `target/tmp/releases/COMMIT/mintmark`. Building one from the Git history takes several minutes, so
+//! that happens only if `BUILD_OLD_RELEASES` is set.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,95 +9,51 @@ use std::sync::OnceLock;
 
 use super::binary::target_directory;
 
-const RELEASE_0_1: &str = "887dbe5";
-const RELEASE_0_2: &str = "59d47e4";
-const RELEASE_0_3: &str = "fa99f90";
-const RELEASE_0_4: &str = "8236f01";
+pub static RELEASE_0_1: Release = Release::new("887dbe5", 1);
+pub static RELEASE_0_2: Release = Release::new("59d47e4", 4);
+pub static RELEASE_0_3: Release = Release::new("fa99f90", 5);
+pub static RELEASE_0_4: Release = Release::new("8236f01", 7);
+pub static RELEASE_0_5: Release = Release::new("bd58217", 8);
 
-/// Returns a path in the directory beside the checkout that holds the binaries and data of
-/// releases.
-#[must_use]
-pub fn shared_path(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../shared")
-        .join(path)
+#[derive(Debug)]
+pub struct Release {
+    commit: &'static str,
+    /// The newest storage format that the release supports.
+    pub format: u32,
+    binary: OnceLock<PathBuf>,
 }
 
-/// The `mintmark` binary of the first release, or `None` if it would have to be built and slow
-/// builds are not enabled.
-///
-/// # Panics
-/// When it can neither be unpacked nor built.
-pub fn first_release_binary() -> Option<&'static Path> {
-    static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
-    BINARY
-        .get_or_init(|| release_binary(RELEASE_0_1))
-        .as_deref()
+impl Release {
+    const fn new(commit: &'static str, format: u32) -> Self {
+        Self {
+            commit,
+            format,
+            binary: OnceLock::new(),
+        }
+    }
+
+    /// # Panics
+    /// If the binary is missing, and building it fails or is not enabled.
+    pub fn binary(&self) -> &Path {
+        self.binary.get_or_init(|| find_or_build(self.commit))
+    }
 }
 
-/// The same for release 0.2.
-///
-/// # Panics
-/// When it can neither be unpacked nor built.
-pub fn second_release_binary() -> Option<&'static Path> {
-    static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
-    BINARY
-        .get_or_init(|| release_binary(RELEASE_0_2))
-        .as_deref()
-}
-
-/// The same for release 0.3.
-///
-/// # Panics
-/// When it can neither be unpacked nor built.
-pub fn third_release_binary() -> Option<&'static Path> {
-    static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
-    BINARY
-        .get_or_init(|| release_binary(RELEASE_0_3))
-        .as_deref()
-}
-
-/// The same for release 0.4.
-///
-/// # Panics
-/// When it can neither be unpacked nor built.
-pub fn fourth_release_binary() -> Option<&'static Path> {
-    static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
-    BINARY
-        .get_or_init(|| release_binary(RELEASE_0_4))
-        .as_deref()
-}
-
-fn release_binary(commit: &str) -> Option<PathBuf> {
+fn find_or_build(commit: &str) -> PathBuf {
     let folder = target_directory().join("releases").join(commit);
     let binary = folder.join("mintmark");
-    if binary.exists() {
-        return Some(binary);
+    if !binary.exists() {
+        assert!(
+            std::env::var_os("BUILD_OLD_RELEASES").is_some(),
+            "{} is missing: copy that release's binary there, or set BUILD_OLD_RELEASES=1 to build it",
+            binary.display()
+        );
+        // Another test process must not see an incomplete file.
+        let partial = folder.join(format!("mintmark.{}", std::process::id()));
+        build(commit, &folder, &partial);
+        std::fs::rename(&partial, &binary).unwrap();
     }
-    let packed = shared_path("releases").join(commit).join("mintmark.xz");
-    if !packed.exists() && std::env::var_os("BUILD_OLD_RELEASES").is_none() {
-        return None;
-    }
-    std::fs::create_dir_all(&folder).unwrap();
-    // Under another name until it is whole: another test may look at the same time.
-    let made = folder.join(format!("mintmark.{}", std::process::id()));
-    if packed.exists() {
-        unpack(&packed, &made);
-    } else {
-        build(commit, &folder, &made);
-    }
-    std::fs::rename(&made, &binary).unwrap();
-    Some(binary)
-}
-
-/// By Python, which other tests need too; `xz` may be missing.
-fn unpack(packed: &Path, to: &Path) {
-    let script = "import lzma, os, shutil, sys\n\
-        shutil.copyfileobj(lzma.open(sys.argv[1]), open(sys.argv[2], 'wb'))\n\
-        os.chmod(sys.argv[2], 0o755)";
-    run(Command::new("python3")
-        .args(["-c", script])
-        .args([packed, to]));
+    binary
 }
 
 fn build(commit: &str, folder: &Path, to: &Path) {

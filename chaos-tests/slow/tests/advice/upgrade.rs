@@ -8,10 +8,7 @@ use crate::advice::next_commands;
 
 #[test]
 fn an_upgrade_is_finished_by_what_is_advised_on_the_way() {
-    let Some(old) = release::first_release_binary() else {
-        eprintln!("skipped: the first release is not at hand; `.ci/full` builds it");
-        return;
-    };
+    let old = release::RELEASE_0_1.binary();
     let mut cluster = DaemonCluster::create(old, &["--servers", "3"]);
     let daemons = ["server-1", "server-2", "server-3", "agent"];
     for name in daemons {

@@ -428,10 +428,7 @@ fn user_text_stays_text_and_the_overview_survives_the_loss_of_the_quorum() {
 
 #[test]
 fn an_older_server_disables_only_the_views_that_it_cannot_answer() {
-    let Some(old) = release::third_release_binary() else {
-        eprintln!("skipped: release 0.3 is not available; `.ci/full` builds it");
-        return;
-    };
+    let old = release::RELEASE_0_3.binary();
     let Some(browser) = available_or_skip("mintmark ui in a browser", Browser::start()) else {
         return;
     };

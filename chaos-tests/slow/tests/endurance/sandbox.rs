@@ -11,7 +11,7 @@ use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::envoy::Envoy;
 use chaos_tests::real_processes::fault::network::NamespaceNetwork;
 use chaos_tests::real_processes::fault::tools::{Tool, install_missing};
-use chaos_tests::real_processes::release::fourth_release_binary;
+use chaos_tests::real_processes::release::RELEASE_0_4;
 use chaos_tests::real_processes::spire::build_go_program;
 
 /// The path of the Go program. It is set only inside the namespaces, where Go cannot download modules.
@@ -34,8 +34,7 @@ pub struct Programs {
 
 /// Calls `test` inside the namespaces. Replaces the contents of `output`.
 pub fn enter(output: &Path, duration: Duration, test: impl FnOnce(Programs)) {
-    let old_release =
-        fourth_release_binary().expect("set BUILD_OLD_RELEASES=1 to build release 0.4");
+    let old_release = RELEASE_0_4.binary();
     if let Some(peer) = std::env::var_os(PEER) {
         assert_eq!(std::process::id(), 1, "{PEER} must not be set");
         return test(Programs {

@@ -8,7 +8,7 @@ use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::cluster::DaemonCluster;
 use chaos_tests::real_processes::free_address::free_address;
 use chaos_tests::real_processes::python::PythonEnvironment;
-use chaos_tests::real_processes::release::fourth_release_binary;
+use chaos_tests::real_processes::release::RELEASE_0_4;
 use chaos_tests::real_processes::spire::{SpireAgent, SpireAgentTarget};
 
 use super::peer::{self, succeed};
@@ -65,7 +65,7 @@ fn agents_of_spire_and_release_0_4_keep_working_and_are_listed() {
     // SPIRE's agent cannot report its renewals, so a rotation lasts until the old SVIDs expire.
     let mut cluster = start_cluster("40s", "");
     let join = |cluster: &mut DaemonCluster, old: &str, spire: &str| {
-        cluster.set_daemon_binary(old, fourth_release_binary().unwrap());
+        cluster.set_daemon_binary(old, RELEASE_0_4.binary());
         cluster.start_new_agent(old);
         let agent = start_spire_agent(cluster, spire);
         (
@@ -127,7 +127,7 @@ fn an_oidc_consumer_accepts_the_token_of_a_post_quantum_workload() {
 #[test]
 fn a_context_of_release_0_4_keeps_working_with_both_clients() {
     let (cluster, home) = (start_cluster("1h", ""), tempfile::tempdir().unwrap());
-    let old = fourth_release_binary().unwrap();
+    let old = RELEASE_0_4.binary();
     let remote = |program: &Path, line: &str| {
         succeed(
             Command::new(program)

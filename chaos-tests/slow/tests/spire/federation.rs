@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use chaos_tests::real_processes::cluster::DaemonCluster;
-use chaos_tests::real_processes::release::{fourth_release_binary, third_release_binary};
+use chaos_tests::real_processes::release::{RELEASE_0_3, RELEASE_0_4};
 use chaos_tests::real_processes::spire::SpireServer;
 use chaos_tests::real_processes::{binary, wait};
 use mintmark_identity::bundle::BundleCertificate;
@@ -38,7 +38,7 @@ struct Partners {
 }
 
 impl Partners {
-    fn invited_by(ours: &DaemonCluster, older: Option<&Path>) -> Self {
+    fn invited_by(ours: &DaemonCluster, older: &Path) -> Self {
         let folder = ours.directory().join("spire");
         std::fs::create_dir(&folder).unwrap();
         let spire = SpireServer::start(&folder, "spire.test");
@@ -46,8 +46,8 @@ impl Partners {
         let invite = ["federation", "invite", "--server-socket", text(&socket)];
         let (invitation, _) = run(binary::mintmark_binary(), ours, &invite);
         let words: Vec<&str> = invitation.split_whitespace().collect();
-        let programs = [Some(binary::mintmark_binary().as_path()), older];
-        let mintmark = programs.into_iter().flatten().map(|program| {
+        let programs = [binary::mintmark_binary().as_path(), older];
+        let mintmark = programs.into_iter().map(|program| {
             let mut partner = DaemonCluster::create(program, &["--trust-domain", "partner.test"]);
             partner.start("server-1");
             partner.run_json_until_success(None, &words[1..]);
@@ -145,7 +145,7 @@ fn partners_without_ml_dsa_follow_a_post_quantum_cluster() {
     let first = wait::wait_until("an authority is active", PATIENCE, || {
         active_authority(&ours)
     });
-    let partners = Partners::invited_by(&ours, Some(fourth_release_binary().unwrap()));
+    let partners = Partners::invited_by(&ours, RELEASE_0_4.binary());
     let rotate = ["authority", "rotate", "--kind", "x509"];
     run(program, &ours, &["cluster", "settings", "--pq", "full"]);
     run(program, &ours, &rotate);
@@ -180,7 +180,7 @@ fn partners_follow_a_rotation_a_removal_and_a_restore_without_a_new_invitation()
     let first = wait::wait_until("an authority is active", PATIENCE, || {
         active_authority(&ours)
     });
-    let partners = Partners::invited_by(&ours, third_release_binary());
+    let partners = Partners::invited_by(&ours, RELEASE_0_3.binary());
     let names_partners = |(_, notes): (String, String)| {
         assert!(notes.contains("clients at 127.0.0.1"), "{notes}");
     };

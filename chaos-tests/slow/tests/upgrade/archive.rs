@@ -14,7 +14,7 @@ use crate::clients::transparency::Torchwood;
 
 #[test]
 fn a_cluster_of_release_0_4_adopts_an_archive_while_it_runs() {
-    let old = release::fourth_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    let old = release::RELEASE_0_4.binary();
     let torchwood = Torchwood::build();
     isolated(&[], || {
         let (store, mut site) = (Store::directory(), Site::start_with(old, ""));

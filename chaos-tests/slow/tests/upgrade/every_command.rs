@@ -193,11 +193,16 @@ fn send_every_command_and_roll_back(old: &Path) -> BTreeSet<String> {
 }
 
 #[test]
+fn every_command_is_sent_beside_release_0_5_and_then_rolled_back() {
+    let kept_out = send_every_command_and_roll_back(release::RELEASE_0_5.binary());
+    for path in ["record_audit_archive", "release_audit_events"] {
+        assert!(!kept_out.contains(path), "{path}: {kept_out:?}");
+    }
+}
+
+#[test]
 fn every_command_is_sent_beside_release_0_4_and_then_rolled_back() {
-    let Some(old) = release::fourth_release_binary() else {
-        eprintln!("skipped: release 0.4 is not at hand; `.ci/full` builds it");
-        return;
-    };
+    let old = release::RELEASE_0_4.binary();
     let kept_out = send_every_command_and_roll_back(old);
     assert!(!kept_out.contains("revoke_join_token"), "{kept_out:?}");
     let deadline = "replace_authorities.deadline_seconds";
@@ -209,10 +214,7 @@ fn every_command_is_sent_beside_release_0_4_and_then_rolled_back() {
 
 #[test]
 fn every_command_is_sent_beside_release_0_3_and_then_rolled_back() {
-    let Some(old) = release::third_release_binary() else {
-        eprintln!("skipped: release 0.3 is not at hand; `.ci/full` builds it");
-        return;
-    };
+    let old = release::RELEASE_0_3.binary();
     let kept_out = send_every_command_and_roll_back(old);
     for path in ["revoke_join_token", "create_join_token.token.non_voter"] {
         assert!(kept_out.contains(path), "{path}: {kept_out:?}");
@@ -222,7 +224,7 @@ fn every_command_is_sent_beside_release_0_3_and_then_rolled_back() {
 
 #[test]
 fn every_command_is_sent_beside_release_0_2_and_then_rolled_back() {
-    let old = release::second_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    let old = release::RELEASE_0_2.binary();
     let kept_out = send_every_command_and_roll_back(old);
     for path in ["change_policy", "put_federation", "issue_batch.intents.pod"] {
         assert!(kept_out.contains(path), "{path}: {kept_out:?}");

@@ -1,4 +1,4 @@
-//! Runs the previous release's verifier and listing against every kind of audit event.
+//! Runs the verifier and listing of releases 0.4 and 0.5 against every kind of audit event.
 //!
 //! The kinds come from the code: the commands and the fields of an event from the protobuf descriptors, and the actions
 //! from a list that another test compares with the state machine. A new kind is therefore included automatically.
@@ -31,10 +31,6 @@ use tokio::runtime::Runtime;
 use super::every_command::Schema;
 
 const SERVER: &str = "server-1";
-
-fn previous_release() -> &'static Path {
-    release::fourth_release_binary().expect("set BUILD_OLD_RELEASES=1")
-}
 
 /// Runs an `audit` command, which must succeed, and returns its JSON documents.
 fn audit(binary: &Path, arguments: &[&str]) -> Vec<Value> {
@@ -87,7 +83,7 @@ fn build_log(leaves: &[Vec<u8>]) -> (state::Checkpoint, BTreeMap<TileId, Vec<u8>
     )
 }
 
-/// Checks that the previous release verifies a copy of these events, and prints them as this release does.
+/// Checks that earlier releases verify a copy of these events, and print them as this release does.
 fn check_copy(leaves: &[Vec<u8>]) {
     let directory = tempfile::tempdir().unwrap();
     let (checkpoint, tiles) = build_log(leaves);
@@ -105,14 +101,14 @@ fn check_copy(leaves: &[Vec<u8>]) {
         "--vkey",
         &vkey,
     ];
-    let (old, new) = (
-        audit(previous_release(), &verify),
-        audit(binary::mintmark_binary(), &verify),
-    );
-    assert_eq!([old.len(), new.len()], [leaves.len(); 2]);
-    old.iter()
-        .zip(&new)
-        .for_each(|(old, new)| assert_eq!(old, new));
+    let new = audit(binary::mintmark_binary(), &verify);
+    for release in [&release::RELEASE_0_4, &release::RELEASE_0_5] {
+        let old = audit(release.binary(), &verify);
+        assert_eq!([old.len(), new.len()], [leaves.len(); 2]);
+        old.iter()
+            .zip(&new)
+            .for_each(|(old, new)| assert_eq!(old, new));
+    }
 }
 
 fn denial(action: &str) -> Body {
@@ -171,7 +167,7 @@ fn release_and_drop(cluster: &mut TestCluster) {
 }
 
 #[test]
-fn release_0_4_verifies_the_events_of_every_command() {
+fn earlier_releases_verify_the_events_of_every_command() {
     let mut cluster = TestCluster::with_governance();
     release_and_drop(&mut cluster);
     let actions = BTreeSet::from_iter(cluster.decoded_leaves().into_iter().map(|leaf| leaf.action));
@@ -188,7 +184,7 @@ fn release_0_4_verifies_the_events_of_every_command() {
 
 /// `apply()` can produce only combinations of these, so this also covers events that need an elaborate setup.
 #[test]
-fn release_0_4_verifies_every_action_with_every_field() {
+fn earlier_releases_verify_every_action_with_every_field() {
     let mut full = Leaf::default();
     for (path, encoded) in Schema::load().single_fields(".mintmark.audit.v1.Leaf") {
         // Neither is part of an event: they belong to clients and to placeholders.
@@ -210,7 +206,15 @@ fn release_0_4_verifies_every_action_with_every_field() {
 
 #[test]
 fn release_0_4_verifies_and_lists_the_log_of_an_upgraded_cluster() {
-    let old = previous_release();
+    read_upgraded_log_with(release::RELEASE_0_4.binary());
+}
+
+#[test]
+fn release_0_5_verifies_and_lists_the_log_of_an_upgraded_cluster() {
+    read_upgraded_log_with(release::RELEASE_0_5.binary());
+}
+
+fn read_upgraded_log_with(old: &Path) {
     let mut daemons = DaemonCluster::create(old, &["--servers", "1"]);
     daemons.set_command_binary(binary::mintmark_binary());
     let archive = daemons.directory().join("archive");

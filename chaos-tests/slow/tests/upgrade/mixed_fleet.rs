@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::cluster::DaemonCluster;
-use chaos_tests::real_processes::release::fourth_release_binary;
+use chaos_tests::real_processes::release::{RELEASE_0_4, RELEASE_0_5};
 use chaos_tests::real_processes::spire::{SpireAgent, SpireAgentTarget};
 use chaos_tests::real_processes::wait::wait_until;
 
@@ -47,7 +47,15 @@ fn rotate_under_traffic(cluster: &DaemonCluster) -> Traffic {
 
 #[test]
 fn servers_and_agents_of_release_0_4_and_this_one_rotate_together() {
-    let old = fourth_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    rotate_with_old_and_new_servers(RELEASE_0_4.binary());
+}
+
+#[test]
+fn servers_and_agents_of_release_0_5_and_this_one_rotate_together() {
+    rotate_with_old_and_new_servers(RELEASE_0_5.binary());
+}
+
+fn rotate_with_old_and_new_servers(old: &Path) {
     for server in [mintmark_binary(), old] {
         let mut cluster = start_cluster(server, "1h");
         cluster.set_daemon_binary("agent-2", old);
