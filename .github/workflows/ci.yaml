@@ -30,3 +30,5 @@ jobs:
           # Upgrades are tested from the releases before.
           fetch-depth: 0
       - run: .ci/full
+        # The slow tests need root.
+        shell: bash -c "sudo --preserve-env env PATH=$PATH bash -e {0}"

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use chaos_tests::real_processes::daemon::open_descriptors;
+
 /// CPU time of a process so far, all threads.
 pub fn cpu_time(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
@@ -28,14 +30,4 @@ pub fn written_bytes(pid: u32) -> Option<f64> {
         .lines()
         .find_map(|line| line.strip_prefix("write_bytes:"));
     line?.trim().parse().ok()
-}
-
-/// Open file descriptors of a process; 0 if they cannot be counted.
-pub fn open_descriptors(pid: u32) -> usize {
-    let path = format!("/proc/{pid}/fd");
-    match std::fs::read_dir(&path) {
-        Ok(descriptors) => descriptors.count(),
-        // The daemons are not dumpable, so only root can list the directory. Since Linux 6.2 its size is the count.
-        Err(_) => std::fs::metadata(&path).map_or(0, |directory| directory.len() as usize),
-    }
 }

@@ -22,11 +22,12 @@ ln -s "$binary" "$folder/kubectl-plugins/kubectl-mintmark"
 PATH=$folder/kubectl-plugins:$PATH
 
 ask() { kubectl -n mintmark exec ca-server-0 -- mintmark "$@"; }
-# Fails, and says that the case is left out, where kubelets write no certificates into pods.
+# Ends the run unless kubelets can write certificates into pods.
 needs_pod_certificates() {
   [[ $(kubectl get --raw /apis/certificates.k8s.io/v1) != *'"podcertificaterequests"'* ]] || return 0
-  echo "$case is left out: Kubernetes $(kubectl get --raw /version | grep -o 'v1[^"]*') has no Pod Certificates"
-  return 1
+  echo "$case: Kubernetes $(kubectl get --raw /version | grep -o 'v1[^"]*') has no Pod Certificates;" \
+    "use 1.37 or later, or select the other cases: .ci/kubernetes CASE…" >&2
+  exit 1
 }
 # Whether these pods, which run mtls.py, have talked in the last seconds, and nothing has failed since they started.
 talk() {

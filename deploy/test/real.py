@@ -37,6 +37,13 @@ def run(*command, **more):
     return done.stdout
 
 
+def require_namespaces() -> None:
+    """Fails with the remedy unless this process may create network and mount namespaces."""
+    probe = subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True, text=True, check=False)
+    if probe.returncode:
+        raise AssertionError(f"{probe.stderr.strip()}: run this test as root, in a virtual machine or a privileged container")
+
+
 def port():
     """A free one."""
     with socket.socket() as found:

@@ -12,7 +12,7 @@ import tomllib
 import unittest
 
 from installed import DOCS, Machines
-from real import DEPLOY, MINTMARK, ROOT, installed, run, until
+from real import DEPLOY, MINTMARK, ROOT, installed, require_namespaces, run, until
 
 # The upgrade tests in chaos-tests put release 0.3 here.
 OLD_RELEASE = ROOT / "target/tmp/releases/fa99f90/mintmark"
@@ -34,10 +34,8 @@ def guide(first):
 
 class Role(unittest.TestCase):
     def setUp(self):
-        if subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True).returncode:
-            self.skipTest("network namespaces are not available")
-        if not OLD_RELEASE.exists():
-            self.skipTest("release 0.3 is missing: run `.ci/full upgrades`")
+        require_namespaces()
+        self.assertTrue(OLD_RELEASE.exists(), "release 0.3 is missing: run `.ci/full upgrades`")
         installed("ansible-playbook", "ansible-core")
         self.machines = self.enterContext(Machines("", [*SERVERS, "web1"]))
         self.folder = self.machines.folder

@@ -1,11 +1,10 @@
 """The images, the chart's pod and compose.yaml, run by podman."""
 
-import subprocess
 import unittest
 
 import yaml
 
-from real import DEPLOY, MINTMARK, Site, installed, run
+from real import DEPLOY, MINTMARK, Site, installed, require_namespaces, run
 
 
 def pod():
@@ -35,8 +34,7 @@ def pod():
 
 class Containers(unittest.TestCase):
     def test_the_pod_gets_ready_and_the_compose_file_starts_a_cluster(self):
-        if subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True).returncode:
-            self.skipTest("this machine allows no network of one's own")
+        require_namespaces()
         with Site() as site:
             (site.folder / "pod.yaml").write_text(pod())
             run("unshare", "-n", "-m", DEPLOY / "test/containers.sh", site.folder, MINTMARK, site.folder / "pod.yaml")

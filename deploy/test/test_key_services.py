@@ -5,11 +5,10 @@ import pathlib
 import re
 import shlex
 import shutil
-import subprocess
 import unittest
 
 from installed import DOCS, Machines, block
-from real import DEPLOY, MINTMARK, installed, until
+from real import DEPLOY, MINTMARK, installed, require_namespaces, until
 
 CONFIG = "/etc/mintmark/server.toml"
 CREDENTIALS = "/run/credentials/mintmark-server.service"
@@ -27,8 +26,7 @@ def code(page, heading, language="sh"):
 
 class Guides(unittest.TestCase):
     def setUp(self):
-        if subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True).returncode:
-            self.skipTest("this machine does not allow network namespaces")
+        require_namespaces()
         self.machines = self.enterContext(Machines("", ["ca1"]))
         self.machines.stands_for["https://vault.example.org:8200"] = VAULT
         self.root = pathlib.Path("/proc", (self.machines.folder / "ca1.pid").read_text().strip(), "root")

@@ -1,10 +1,9 @@
 """The chart, installed by Helm into clusters of one node with a real API server and kubelet."""
 
 import os
-import subprocess
 import unittest
 
-from real import DEPLOY, MINTMARK, Site, run
+from real import DEPLOY, MINTMARK, Site, require_namespaces, run
 
 OWN = ["unshare", "-n", "-m", "-p", "-f", "--kill-child", "--mount-proc"]
 CASES = [
@@ -22,14 +21,13 @@ CLUSTERS = "clusters"
 
 class ClusterTest(unittest.TestCase):
     def script(self, name, *cases):
-        if subprocess.run([*OWN, "true"], capture_output=True).returncode:
-            self.skipTest("this machine allows no namespaces of one's own")
+        require_namespaces()
         group = f"mintmark-test-{os.getpid()}"
         # The processes are gone by then, but not their groups.
         self.addCleanup(run, "find", "/sys/fs/cgroup", "-depth", "-path", f"*/{group}*", "-type", "d", "-exec", "rmdir", "{}", "+")
         with Site() as site:
             printed = run(*OWN, DEPLOY / "test" / name, site.folder, MINTMARK, group, *cases)
-            notable = [line for line in printed.splitlines() if " is left out: " in line or ", p99 " in line]
+            notable = [line for line in printed.splitlines() if ", p99 " in line]
             print(printed if WANTED else "\n".join(notable))
 
 

@@ -4,10 +4,9 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import unittest
 
-from real import DEPLOY, MINTMARK, Site, run, until
+from real import DEPLOY, MINTMARK, Site, require_namespaces, run, until
 
 # Podman with the settings of podman.sh, in a network and with mounts of its own.
 PODMAN = ["unshare", "-n", "-m", "bash", "-c", 'folder=$0; . "$1"; shift; exec podman "$@"']
@@ -15,8 +14,7 @@ PODMAN = ["unshare", "-n", "-m", "bash", "-c", 'folder=$0; . "$1"; shift; exec p
 
 class Podman(unittest.TestCase):
     def test_a_container_gets_the_identity_that_its_label_selects(self):
-        if subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True).returncode:
-            self.skipTest("this machine allows no network of one's own")
+        require_namespaces()
         with Site() as site:
             podman = [*PODMAN, site.folder, DEPLOY / "test/podman.sh"]
             image(site.folder / "image")

@@ -6,12 +6,11 @@ import json
 import os
 import pathlib
 import re
-import subprocess
 import tempfile
 import threading
 import unittest
 
-from real import DEPLOY, MINTMARK, ROOT, installed, run
+from real import DEPLOY, MINTMARK, ROOT, installed, require_namespaces, run
 from runbooks import follow_all
 
 IMAGE = "registry.example.org/Mint/Mark"
@@ -96,13 +95,11 @@ class Release(unittest.TestCase):
         self.assertEqual(*made)
 
     def test_the_package_installs_and_its_server_starts(self):
-        if subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True).returncode:
-            self.skipTest("this machine allows no network of one's own")
+        require_namespaces()
         run("unshare", "-n", "-m", DEPLOY / "test/systemd.sh", self.folder, self.package)
 
     def test_installed_servers_are_saved_as_the_runbooks_say(self):
-        if subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True).returncode:
-            self.skipTest("this machine allows no network of one's own")
+        require_namespaces()
         follow_all(self, self.package)
 
     def test_a_key_in_the_sources_stops_a_release(self):

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use chaos_tests::real_processes::browser::Browser;
 use chaos_tests::real_processes::dev::DevCluster;
-use chaos_tests::real_processes::fault::available_or_skip;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::status_page::register_hostile_entries;
 use chaos_tests::real_processes::wait;
 
@@ -23,9 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 #[test]
 fn hostile_entries_stay_text_and_the_page_fits_a_phone_and_a_desk() {
-    let Some(browser) = available_or_skip("status page in a browser", Browser::start()) else {
-        return;
-    };
+    let browser = require(Browser::start());
     let dev = DevCluster::start(&["--servers", "3"]);
     register_hostile_entries(&dev);
     let url = format!("http://{}/", dev.endpoints().servers[0].http);

@@ -102,3 +102,13 @@ pub(super) fn print_end_of_log(path: &Path) {
     let first = lines.len().saturating_sub(SHOWN_LINES);
     eprintln!("--- {}:\n{}", path.display(), lines[first..].join("\n"));
 }
+
+/// Open file descriptors of a process; 0 if they cannot be counted.
+pub fn open_descriptors(pid: u32) -> usize {
+    let path = format!("/proc/{pid}/fd");
+    match std::fs::read_dir(&path) {
+        Ok(descriptors) => descriptors.count(),
+        // The daemons are not dumpable, so only root can list the directory. Since Linux 6.2 its size is the count.
+        Err(_) => std::fs::metadata(&path).map_or(0, |directory| directory.len() as usize),
+    }
+}

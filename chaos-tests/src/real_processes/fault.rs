@@ -1,10 +1,8 @@
 //! Faults of the machine itself: its network, its disk, its clock.
 //!
-//! Each kind of fault installs its own tools. If the machine does not allow the fault, the test is
-//! skipped, which is reported on standard error and in `faults.txt` beside the build output; with
-//! `MINTMARK_REQUIRE_FAULTS=1` it fails instead. Resources (namespaces, mounts, loop devices) are
-//! released when their guard is dropped, also on panic. The next test cleans up after one that was
-//! killed.
+//! Each kind of fault installs its own tools. If the machine does not allow the fault, the test fails.
+//! Resources (namespaces, mounts, loop devices) are released when their guard is dropped, also on
+//! panic. The next test cleans up after one that was killed.
 
 pub mod clock;
 pub mod failing_syncs;
@@ -12,54 +10,25 @@ pub mod network;
 pub mod small_disk;
 pub mod tools;
 
-use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::sync::{Mutex, PoisonError};
 
-use super::binary;
-
-/// The environment variable that makes a test fail instead of being skipped.
-const REQUIRE: &str = "MINTMARK_REQUIRE_FAULTS";
 /// How everything that these tests make on the machine is named; the process id follows.
 const PREFIX: &str = "mmfault-";
 
-/// Takes note of whether a kind of fault can be made here.
+/// Unwraps a prerequisite that the machine may lack.
 ///
 /// # Panics
-/// When it cannot, and it was required.
-pub fn available_or_skip<T>(test: &str, made: Result<T, String>) -> Option<T> {
-    match made {
-        Ok(made) => {
-            note(&format!("{test}: runs"));
-            Some(made)
-        }
-        Err(reason) => {
-            assert!(
-                std::env::var(REQUIRE).as_deref() != Ok("1"),
-                "{test} cannot run here: {reason}"
-            );
-            let skipped = format!("SKIPPED {test}: {reason}");
-            note(&skipped);
-            // Not `eprintln!`, which the test harness shows of failed tests only.
-            let _ = writeln!(std::io::stderr(), "\n*** {skipped}\n");
-            None
-        }
+/// With the reason and the remedy, if it is unavailable.
+#[track_caller]
+pub fn require<T>(prerequisite: Result<T, String>) -> T {
+    match prerequisite {
+        Ok(available) => available,
+        Err(reason) => panic!(
+            "this test cannot run here: {reason}\n\
+             run it as root on Debian or Ubuntu, in a virtual machine or a privileged container"
+        ),
     }
-}
-
-/// Where it is summed up which faults were made by the last process that ran them.
-pub fn fault_summary_path() -> PathBuf {
-    binary::target_directory().join("faults.txt")
-}
-
-fn note(line: &str) {
-    static LINES: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    let mut lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
-    lines.push(format!("{line}\n"));
-    lines.sort();
-    std::fs::create_dir_all(binary::target_directory()).unwrap();
-    std::fs::write(fault_summary_path(), lines.concat()).unwrap();
 }
 
 /// Fails with the reason if this process is not running as root.

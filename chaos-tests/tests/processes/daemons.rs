@@ -16,7 +16,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use chaos_tests::real_processes::daemon::Daemon;
+use chaos_tests::real_processes::daemon::{Daemon, open_descriptors};
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
 use chaos_tests::real_processes::{free_address, wait};
 
@@ -201,9 +201,12 @@ fn a_second_signal_ends_an_agent_that_waits_for_its_last_requests() {
 
 /// Files, sockets and pipes that a process has open.
 fn open_files(pid: i32) -> usize {
-    std::fs::read_dir(format!("/proc/{pid}/fd"))
-        .unwrap()
-        .count()
+    let count = open_descriptors(pid.cast_unsigned());
+    assert!(
+        count > 0,
+        "cannot count the descriptors of process {pid}: use Linux 6.2 or later, or run this test as root"
+    );
+    count
 }
 
 /// Clients that ask and go, that say nothing, and that break off.

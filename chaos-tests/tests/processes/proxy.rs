@@ -12,7 +12,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::{Arc, mpsc};
 
-use chaos_tests::counterparts::{is_isolated, isolated};
+use chaos_tests::counterparts::isolated;
 use chaos_tests::real_processes::remote_user::RemoteUser;
 use mintmark_identity::tls::crypto_provider;
 use mintmark_tlog::note::NoteSigner;
@@ -91,13 +91,8 @@ fn start_proxy(target: SocketAddr) -> (SocketAddr, mpsc::Receiver<String>) {
 }
 
 #[test]
+#[ignore = "needs namespaces: run `.ci/full privileged`"]
 fn a_command_uses_the_proxy_unless_no_proxy_lists_the_host() {
-    let mut probe = Command::new("unshare");
-    probe.args("--map-root-user --net ip link set lo up".split(' '));
-    if !is_isolated() && !probe.output().is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: this machine cannot set up a network namespace");
-        return;
-    }
     isolated(&[], verify_a_log_with_and_without_the_proxy);
 }
 

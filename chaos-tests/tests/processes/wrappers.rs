@@ -339,6 +339,7 @@ fn pausing_only_the_command_does_not_stop_its_wrapper() {
 }
 
 #[test]
+#[ignore = "needs namespaces: run `.ci/full privileged`"]
 fn process_1_reaps_orphans() {
     let map_root = match current_uid().to_string().as_str() {
         "0" => "",
@@ -346,11 +347,6 @@ fn process_1_reaps_orphans() {
     };
     let unshare = format!("unshare {map_root} --pid --fork --mount-proc");
     let test = Wrappers::new();
-    let probe = test.command(&format!("{unshare} true")).output().unwrap();
-    if !probe.status.success() {
-        eprintln!("skipped: this machine does not allow PID namespaces");
-        return;
-    }
     let script = "orphan=$(sleep 0.1 >/dev/null & echo $!)
                   for n in $(seq 600); do test -e /proc/$orphan || kill -TERM $$; sleep 0.1; done";
     for wrapper in [RUN, EXCHANGE, DEV] {

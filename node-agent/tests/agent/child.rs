@@ -24,6 +24,7 @@ pub fn command(executable: &Path, act: &str, socket: &Path) -> Command {
 pub fn acting(mut command: Command, act: &str, socket: &Path) -> Command {
     command
         .args(["child::acts", "--exact", "--nocapture", "--test-threads=1"])
+        .arg("--ignored")
         .env(SOCKET, socket)
         .env(ACT, act)
         .stdin(Stdio::null())
@@ -79,12 +80,11 @@ pub fn idle() -> Child {
         .unwrap()
 }
 
-/// Performs the action named in the environment. Does nothing when run as an ordinary test.
+/// Performs the action named in the environment.
 #[tokio::test]
+#[ignore = "not a test: other tests run it as their workload"]
 async fn acts() {
-    let (Some(socket), Some(act)) = (std::env::var_os(SOCKET), std::env::var_os(ACT)) else {
-        return;
-    };
+    let [socket, act] = [SOCKET, ACT].map(|name| std::env::var_os(name).expect(name));
     let socket = std::path::PathBuf::from(socket);
     match act.to_str().unwrap() {
         "fetch" => {

@@ -1,11 +1,7 @@
 //! Workloads in other mount and user namespaces: their view of files and users must not determine
 //! their identity.
-//!
-//! The tests make namespaces. Where the machine does not allow that they say so and pass, and fail with
-//! `MINTMARK_REQUIRE_FAULTS=1`.
 
 use std::{
-    io::Write,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -24,21 +20,6 @@ use crate::{
     child::{self, Staying},
     harness::{Bed, entry_for, my_uid, within},
 };
-
-/// Whether this machine lets its users have mounts of their own.
-fn is_possible(test: &str) -> bool {
-    let made = Command::new("unshare").args(["-rm", "true"]).output();
-    let reason = match made {
-        Ok(made) if made.status.success() => return true,
-        Ok(made) => String::from_utf8_lossy(&made.stderr).trim().to_owned(),
-        Err(error) => format!("unshare: {error}"),
-    };
-    let is_required = std::env::var("MINTMARK_REQUIRE_FAULTS").as_deref() == Ok("1");
-    assert!(!is_required, "{test} cannot run here: {reason}");
-    // Not `eprintln!`, which the test harness shows of failed tests only.
-    let _ = writeln!(std::io::stderr(), "\n*** SKIPPED {test}: {reason}\n");
-    false
-}
 
 /// Arguments for a shell that keeps running, as [`Staying`] expects.
 const STAY: [&str; 2] = ["-c", "echo child says here; read line"];
@@ -87,11 +68,8 @@ fn why_no_path(found: &AttestedProcess) -> &str {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces: run `.ci/full privileged`"]
 async fn a_program_that_its_user_mounts_over_another_does_not_get_the_others_identity() {
-    if !is_possible("a_program_that_its_user_mounts_over_another_does_not_get_the_others_identity")
-    {
-        return;
-    }
     let bed = Bed::new().await;
     let folder = bed.dir.path();
     let (program, own) = (shell(folder, "program"), shell(folder, "own"));
@@ -125,10 +103,8 @@ async fn a_program_that_its_user_mounts_over_another_does_not_get_the_others_ide
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces: run `.ci/full privileged`"]
 async fn a_program_that_is_started_through_another_processs_mounts_has_no_path() {
-    if !is_possible("a_program_that_is_started_through_another_processs_mounts_has_no_path") {
-        return;
-    }
     let folder = tempfile::TempDir::with_prefix("mm").unwrap();
     let folder = folder.path();
     let (program, own) = (shell(folder, "program"), shell(folder, "own"));
@@ -147,10 +123,8 @@ async fn a_program_that_is_started_through_another_processs_mounts_has_no_path()
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces: run `.ci/full privileged`"]
 async fn a_service_with_mounts_of_its_own_keeps_its_path_while_it_is_upgraded() {
-    if !is_possible("a_service_with_mounts_of_its_own_keeps_its_path_while_it_is_upgraded") {
-        return;
-    }
     let folder = tempfile::TempDir::with_prefix("mm").unwrap();
     let folder = folder.path();
     let (program, new) = (shell(folder, "program"), shell(folder, "new"));
@@ -169,10 +143,8 @@ async fn a_service_with_mounts_of_its_own_keeps_its_path_while_it_is_upgraded() 
 }
 
 #[tokio::test]
-async fn who_is_root_in_a_user_namespace_of_his_own_is_not_root() {
-    if !is_possible("who_is_root_in_a_user_namespace_of_his_own_is_not_root") {
-        return;
-    }
+#[ignore = "needs namespaces: run `.ci/full privileged`"]
+async fn root_in_a_user_namespace_is_not_attested_as_root() {
     let mut command = Command::new("unshare");
     command.args(["-r", "sh"]).current_dir("/");
     let uid = if my_uid() == 0 { 4_242 } else { my_uid() };

@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 
 use chaos_tests::real_processes::browser::Browser;
 use chaos_tests::real_processes::dev::DevCluster;
-use chaos_tests::real_processes::fault::available_or_skip;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::remote_user::{
     RemoteUser, invitation_arguments, log_in, run_with_browser,
 };
@@ -84,9 +84,7 @@ async fn an_authenticator_that_supports_only_rs256_approves_too() {
 
 async fn approve_in_browser(algorithm: i32) {
     let started = tokio::task::block_in_place(Browser::start);
-    let Some(browser) = available_or_skip("approving in a browser", started) else {
-        return;
-    };
+    let browser = require(started);
     let provider = FakeIdentityProvider::start(&Host::os(), "127.0.0.1:0").await;
     tokio::task::block_in_place(|| approve_and_withdraw(&browser, &provider, algorithm));
 }

@@ -9,7 +9,7 @@ use chaos_tests::real_processes::browser::Browser;
 use chaos_tests::real_processes::cluster::DaemonCluster;
 use chaos_tests::real_processes::daemon::Daemon;
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
-use chaos_tests::real_processes::fault::available_or_skip;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::remote_user::RemoteUser;
 use chaos_tests::real_processes::status_page::register_hostile_entries;
 use chaos_tests::real_processes::ui_page::UiPage;
@@ -203,9 +203,7 @@ fn add_operators(
 #[tokio::test(flavor = "multi_thread")]
 async fn the_console_shows_the_fleet_to_an_admin_and_only_their_scope_to_a_tenant() {
     let started = tokio::task::block_in_place(Browser::start);
-    let Some(browser) = available_or_skip("mintmark ui in a browser", started) else {
-        return;
-    };
+    let browser = require(started);
     let provider = FakeIdentityProvider::start(&Host::os(), "127.0.0.1:0").await;
     tokio::task::block_in_place(|| {
         let dev = DevCluster::start(&[
@@ -389,9 +387,7 @@ fn every_page_fits_a_phone_and_a_desktop(console: &Console<'_>, entry: &str) {
 
 #[test]
 fn user_text_stays_text_and_the_overview_survives_the_loss_of_the_quorum() {
-    let Some(browser) = available_or_skip("mintmark ui in a browser", Browser::start()) else {
-        return;
-    };
+    let browser = require(Browser::start());
     let dev = DevCluster::start(&["--servers", "3"]);
     register_hostile_entries(&dev);
     let servers = dev.endpoints().servers;
@@ -429,9 +425,7 @@ fn user_text_stays_text_and_the_overview_survives_the_loss_of_the_quorum() {
 #[test]
 fn an_older_server_disables_only_the_views_that_it_cannot_answer() {
     let old = release::RELEASE_0_3.binary();
-    let Some(browser) = available_or_skip("mintmark ui in a browser", Browser::start()) else {
-        return;
-    };
+    let browser = require(Browser::start());
     let mut cluster = DaemonCluster::create(old, &[]);
     cluster.start("server-1");
     let entry = wait::wait_until("an entry is created", PATIENCE, || {

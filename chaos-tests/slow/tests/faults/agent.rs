@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use chaos_tests::real_processes::binary;
 use chaos_tests::real_processes::cluster::{DaemonCluster, WAIT_MAX};
-use chaos_tests::real_processes::fault::available_or_skip;
 use chaos_tests::real_processes::fault::clock::FakeClock;
 use chaos_tests::real_processes::fault::failing_syncs::FailingSyncs;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::fault::small_disk::SmallDisk;
 use chaos_tests::real_processes::wait;
 use mintmark_identity::clock::{Clock as _, SystemClock};
@@ -54,10 +54,7 @@ fn is_well(cluster: &mut DaemonCluster) {
 
 #[test]
 fn an_agent_whose_disk_is_full_keeps_its_identity_and_serves() {
-    let Some(disk) = available_or_skip("full disk of an agent", SmallDisk::create(MEGABYTES))
-    else {
-        return;
-    };
+    let disk = require(SmallDisk::create(MEGABYTES));
     let mut cluster = cluster(X509_TTL);
     for kind in ["data", "keys"] {
         move_folder(&cluster, AGENT, kind, &disk);
@@ -94,9 +91,7 @@ fn an_agent_whose_disk_is_full_keeps_its_identity_and_serves() {
 fn an_agent_whose_syncs_fail_keeps_its_identity_and_serves() {
     let folder = tempfile::tempdir().unwrap();
     let made = FailingSyncs::create(folder.path());
-    let Some(syncs) = available_or_skip("failing syncs of an agent", made) else {
-        return;
-    };
+    let syncs = require(made);
     let mut cluster = cluster(X509_TTL);
     cluster.set_environment(AGENT, syncs.environment());
     begins(&mut cluster);
@@ -111,10 +106,7 @@ fn an_agent_whose_syncs_fail_keeps_its_identity_and_serves() {
 #[test]
 fn an_agent_whose_clock_jumps_is_well_when_it_is_right_again() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(clock) = available_or_skip("clock of an agent", FakeClock::create(folder.path()))
-    else {
-        return;
-    };
+    let clock = require(FakeClock::create(folder.path()));
     let mut cluster = cluster(WRONG * 10);
     cluster.set_environment(AGENT, clock.environment());
     begins(&mut cluster);

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use chaos_tests::real_processes::cluster::{DaemonCluster, WAIT_MAX};
-use chaos_tests::real_processes::fault::available_or_skip;
 use chaos_tests::real_processes::fault::clock::FakeClock;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::{binary, wait};
 use mintmark_identity::clock::{Clock as _, SystemClock, Timestamp};
 use serde_json::Value;
@@ -24,7 +24,7 @@ struct Clocks {
 }
 
 impl Clocks {
-    fn make() -> Option<Self> {
+    fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let clocks = SERVERS.map(|name| {
             let own = folder.path().join(name);
@@ -32,7 +32,7 @@ impl Clocks {
             FakeClock::create(&own).map(|clock| (name, clock))
         });
         let clocks = clocks.into_iter().collect();
-        let clocks: BTreeMap<_, _> = available_or_skip("clock of a server", clocks)?;
+        let clocks: BTreeMap<_, _> = require(clocks);
         let arguments = ["--servers", "3", "--x509-ttl", "60s"];
         let mut cluster = DaemonCluster::create(binary::mintmark_binary(), &arguments);
         for (name, clock) in &clocks {
@@ -42,11 +42,11 @@ impl Clocks {
         cluster.start(AGENT);
         cluster.start_workload();
         cluster.check_guarantees(&SERVERS);
-        Some(Self {
+        Self {
             cluster,
             clocks,
             _folder: folder,
-        })
+        }
     }
 
     /// Returns the finding of `mintmark doctor` about a server's clock.
@@ -121,9 +121,7 @@ fn no_leaf_bears_a_wrong_time(site: &Clocks, since: Timestamp) {
 #[test]
 fn a_server_whose_clock_jumps_takes_no_part_until_it_is_right() {
     let since = SystemClock.now();
-    let Some(mut site) = Clocks::make() else {
-        return;
-    };
+    let mut site = Clocks::start();
     for by in [HOUR, -HOUR] {
         let leader = site.cluster.wait_for_leader(&SERVERS);
         let (leaders, followers): (Vec<_>, Vec<_>) =

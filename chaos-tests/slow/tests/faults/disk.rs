@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use chaos_tests::real_processes::binary;
 use chaos_tests::real_processes::cluster::DaemonCluster;
-use chaos_tests::real_processes::fault::available_or_skip;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::fault::small_disk::SmallDisk;
 use serde_json::Value;
 
@@ -54,9 +54,7 @@ fn says_that_the_disk_is_full(cluster: &DaemonCluster, server: &str) {
 fn a_server_whose_disk_is_full_stops_and_comes_back_with_everything() {
     let disks = SERVERS.map(|_| SmallDisk::create(MEGABYTES));
     let disks = disks.into_iter().collect::<Result<Vec<_>, _>>();
-    let Some(disks) = available_or_skip("full disk of a server", disks) else {
-        return;
-    };
+    let disks = require(disks);
     let arguments = ["--servers", "3", "--x509-ttl", "60s"];
     let mut cluster = DaemonCluster::create(binary::mintmark_binary(), &arguments);
     for (name, disk) in SERVERS.iter().zip(&disks) {

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use chaos_tests::real_processes::addressed_cluster::{self, PlannedServer};
 use chaos_tests::real_processes::binary;
 use chaos_tests::real_processes::cluster::{DaemonCluster, WAIT_MAX};
-use chaos_tests::real_processes::fault::available_or_skip;
 use chaos_tests::real_processes::fault::network::{NamespaceNetwork, PacketLoss};
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::wait;
 use tonic::Code;
 
@@ -150,9 +150,7 @@ fn the_agent_is_unplugged(site: &mut Site) {
 #[test]
 fn machines_whose_packets_are_lost_keep_every_promise() {
     let hosts: Vec<&str> = SERVERS.into_iter().chain([AGENT]).collect();
-    let Some(network) = available_or_skip("network", NamespaceNetwork::create(&hosts)) else {
-        return;
-    };
+    let network = require(NamespaceNetwork::create(&hosts));
     let mut site = Site::found(network);
     site.cluster.check_guarantees(&SERVERS);
     for cut in [

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use chaos_tests::real_processes::binary;
 use chaos_tests::real_processes::cluster::DaemonCluster;
-use chaos_tests::real_processes::fault::available_or_skip;
 use chaos_tests::real_processes::fault::failing_syncs::FailingSyncs;
+use chaos_tests::real_processes::fault::require;
 
 use crate::faults::stopping::{it_stops_and_the_others_go_on, pick};
 use crate::faults::{AGENT, SERVERS};
@@ -14,9 +14,7 @@ use crate::faults::{AGENT, SERVERS};
 fn a_server_whose_sync_fails_stops_and_comes_back_with_everything() {
     let folder = tempfile::tempdir().unwrap();
     let made = FailingSyncs::create(folder.path());
-    let Some(syncs) = available_or_skip("failing syncs of a server", made) else {
-        return;
-    };
+    let syncs = require(made);
     let arguments = ["--servers", "3", "--x509-ttl", "60s"];
     let mut cluster = DaemonCluster::create(binary::mintmark_binary(), &arguments);
     for name in SERVERS {

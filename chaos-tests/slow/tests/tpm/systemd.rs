@@ -13,7 +13,7 @@ use chaos_tests::counterparts::{Counterpart, isolated};
 use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::cluster::{DaemonEnvironment, current_uid};
 use chaos_tests::real_processes::dev::send_signal;
-use chaos_tests::real_processes::fault::available_or_skip;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::fault::tools::{Tool, install_missing};
 use chaos_tests::real_processes::wait::wait_until;
 use zbus::export::futures_core::Stream as _;
@@ -180,9 +180,7 @@ fn a_real_systemd_identifies_services_on_a_node_that_joined_with_its_tpm() {
             .and_then(|()| install_missing(&[NETAVARK])),
         _ => Err("a container with systemd needs root".to_owned()),
     };
-    if available_or_skip("a real systemd", tools).is_none() {
-        return;
-    }
+    require(tools);
     Counterpart::Swtpm.program();
     let folder = tempfile::tempdir().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/test/tpm-node.sh");

@@ -1,7 +1,7 @@
 # Like `mtls`, with pods whose files the kubelet writes, too. `east` keeps its certificate of the old root. It talks to `north`,
 # whose agent changes to the new root, and to `west`, which starts with the new root. The old root would leave the bundle only after
 # an hour, so the case ends before that.
-needs_pod_certificates || return 0
+needs_pod_certificates
 start_talking() { sed "s|NAME|$1|; s|OTHER|$2|; s|PYTHON|$python|" deploy/test/kubernetes/mtls-files.yaml | kubectl apply -f -; }
 read_chain() { kubectl -n default exec "$1" -- cat "$2" >"$folder/chain.pem"; }
 # Whether the chain that was read last is below one of the roots in a file.

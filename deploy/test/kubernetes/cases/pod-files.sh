@@ -1,6 +1,6 @@
 # A pod in a namespace that enforces `restricted` gets its certificate from the kubelet, and from a socket too. Until there is an
 # entry, it is told what is missing. Other pods get nothing.
-needs_pod_certificates || return 0
+needs_pod_certificates
 kubectl create namespace strict
 kubectl label namespace strict pod-security.kubernetes.io/enforce=restricted
 for account in files stranger; do kubectl -n strict create serviceaccount "$account"; done

@@ -1,6 +1,6 @@
 # Measures the time from a kubelet's request for a certificate until the answer, for 200 pods. Half of them have the entry that
 # `notes` made. The others get one of their own while they start, as with the chart's default identities.
-needs_pod_certificates || return 0
+needs_pod_certificates
 kubectl create namespace timed
 kubectl apply -f - <<'END'
 apiVersion: spire.spiffe.io/v1alpha1

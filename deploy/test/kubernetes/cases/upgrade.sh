@@ -1,7 +1,7 @@
 # The chart and binary of release 0.4 are upgraded, rolled back and upgraded again, as the runbook describes.
 if [ ! -x "$old_binary" ]; then
-  echo "$case is left out: the upgrade tests have not built $old_binary"
-  return
+  echo "$case: $old_binary is missing; build it with .ci/full upgrades" >&2
+  exit 1
 fi
 uninstall_with_volumes
 kubectl -n mintmark delete configmap ca-cluster

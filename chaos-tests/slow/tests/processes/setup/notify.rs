@@ -8,6 +8,8 @@ use std::time::Duration;
 use chaos_tests::real_processes::binary;
 use chaos_tests::real_processes::daemon::Daemon;
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
+use chaos_tests::real_processes::fault::require;
+use chaos_tests::real_processes::fault::tools::{Tool, install_missing};
 
 use super::PATIENCE;
 
@@ -111,9 +113,10 @@ fn a_service_manager_hears_when_a_daemon_is_ready_reloads_lives_and_stops() {
 
 #[test]
 fn systemd_understands_the_units() {
-    if !Path::new("/usr/bin/systemd-analyze").exists() {
-        return;
-    }
+    require(install_missing(&[Tool {
+        file: "systemd-analyze",
+        package: "systemd",
+    }]));
     let folder = tempfile::tempdir().unwrap();
     let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd");
     for name in ["mintmark-server.service", "mintmark-agent.service"] {

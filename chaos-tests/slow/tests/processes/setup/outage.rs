@@ -7,8 +7,8 @@
 use std::process::{Child, Command, Stdio};
 
 use chaos_tests::real_processes::dev::send_signal;
-use chaos_tests::real_processes::fault::available_or_skip;
 use chaos_tests::real_processes::fault::clock::FakeClock;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::machine::Machine;
 use chaos_tests::real_processes::operator::{code, complaint};
 use chaos_tests::real_processes::{binary, free_address, wait};
@@ -185,10 +185,7 @@ fn a_sealed_server_is_found_from_another_and_opens_when_its_key_is_back() {
 #[test]
 fn a_wrong_clock_is_found_from_another_server() {
     let site = three();
-    let Some(clock) = available_or_skip("clock of one server", FakeClock::create(site.path()))
-    else {
-        return;
-    };
+    let clock = require(FakeClock::create(site.path()));
     power_off(&site, "c");
     clock.set_offset(600);
     let log = std::fs::File::create(site.path().join("log")).unwrap();

@@ -71,10 +71,10 @@ fn where_systemd_runs_it_starts_the_units_and_hands_over_the_key() {
     };
     let namespace = ["--user", "--map-root-user", "--mount"];
     let allowed = unshare(Command::new("unshare").args(namespace).arg("true"));
-    if !allowed.status.success() {
-        // The system does not allow creating namespaces.
-        return;
-    }
+    assert!(
+        allowed.status.success(),
+        "run this test on a machine that allows user namespaces: {allowed:?}"
+    );
     let folder = tempfile::Builder::new().prefix("mm").tempdir().unwrap();
     let addresses =
         [(); 2].map(|()| chaos_tests::real_processes::free_address::free_address().to_string());

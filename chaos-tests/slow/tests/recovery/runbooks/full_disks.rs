@@ -1,7 +1,7 @@
 //! The disks of all servers are full, and the operator has no other file to remove.
 
 use chaos_tests::real_processes::cluster::WAIT_MAX;
-use chaos_tests::real_processes::fault::available_or_skip;
+use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::fault::small_disk::SmallDisk;
 use chaos_tests::real_processes::wait::wait_until;
 use mintmark_runtime::disk::{Disk as _, OsDisk};
@@ -32,9 +32,9 @@ fn grow_audit_log(operator: &mut Operator) {
 }
 
 /// Starts a cluster with a large log, stops its servers, and moves each one's data to a small disk.
-fn stopped_on_small_disks() -> Option<(Operator, Vec<SmallDisk>)> {
+fn stopped_on_small_disks() -> (Operator, Vec<SmallDisk>) {
     let disks = SERVERS.iter().map(|_| SmallDisk::create(MEGABYTES));
-    let disks: Vec<_> = available_or_skip("full disks", disks.collect())?;
+    let disks: Vec<_> = require(disks.collect());
     let mut operator = Operator::new();
     grow_audit_log(&mut operator);
     for (server, disk) in SERVERS.iter().zip(&disks) {
@@ -43,14 +43,12 @@ fn stopped_on_small_disks() -> Option<(Operator, Vec<SmallDisk>)> {
         std::os::unix::fs::symlink(disk.move_folder_here(&data, "data"), &data).unwrap();
     }
     operator.stands_for.insert("30d".into(), "1s".into());
-    Some((operator, disks))
+    (operator, disks)
 }
 
 #[test]
 fn servers_whose_disks_are_all_full_come_back_on_the_same_disks() {
-    let Some((mut operator, disks)) = stopped_on_small_disks() else {
-        return;
-    };
+    let (mut operator, disks) = stopped_on_small_disks();
     for disk in &disks {
         // A stand-in, because a server writes its index only after 65,536 events.
         std::fs::write(disk.root().join("data/search.redb"), vec![1; 12 << 20]).unwrap();
@@ -78,9 +76,7 @@ fn servers_whose_disks_are_all_full_come_back_on_the_same_disks() {
 
 #[test]
 fn servers_keep_the_last_of_their_disks_for_the_operator() {
-    let Some((mut operator, disks)) = stopped_on_small_disks() else {
-        return;
-    };
+    let (mut operator, disks) = stopped_on_small_disks();
     SERVERS.iter().for_each(|server| operator.starts(server));
     operator.ends_well("server-1", 3);
     for disk in &disks {
