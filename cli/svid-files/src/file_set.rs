@@ -540,10 +540,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `.ci/full privileged`"]
     fn root_does_not_write_where_another_user_can_lead_it_elsewhere() {
-        if !Uid::effective().is_root() {
-            return;
-        }
+        assert!(Uid::effective().is_root(), "run this test as root");
         let context = context();
         let folder = tempfile::tempdir().unwrap();
         let directory = folder.path().join("tls");
@@ -566,10 +565,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `.ci/full privileged`"]
     fn root_does_not_write_where_a_group_can_lead_it_elsewhere() {
-        if !Uid::effective().is_root() {
-            return;
-        }
+        assert!(Uid::effective().is_root(), "run this test as root");
         let context = context();
         let folder = tempfile::tempdir().unwrap();
         let above = folder.path().join("above");

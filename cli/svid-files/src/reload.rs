@@ -278,11 +278,10 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root: run `.ci/full privileged`"]
     async fn a_users_pid_file_names_only_processes_of_that_user_to_root() {
         use std::os::unix::process::CommandExt as _;
-        if !Uid::effective().is_root() {
-            return;
-        }
+        assert!(Uid::effective().is_root(), "run this test as root");
         let folder = tempfile::tempdir().unwrap();
         let run = folder.path().join("run");
         std::fs::create_dir(&run).unwrap();

@@ -475,10 +475,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `.ci/full privileged`"]
     fn a_folder_for_back_ups_that_the_servers_user_cannot_write_to_is_named() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
+        assert!(nix::unistd::geteuid().is_root(), "run this test as root");
         let folder = tempfile::tempdir().unwrap();
         let state = folder.path().join("state");
         OsDisk.create_dir_all(&state.join("data"), 0o700).unwrap();

@@ -537,10 +537,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `.ci/full privileged`"]
     fn a_folder_is_given_away_with_its_files_and_without_what_only_links_lead_to() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
+        assert!(nix::unistd::geteuid().is_root(), "run this test as root");
         let folder = folder();
         let path = |name: &str| folder.path().join(name);
         OsDisk.create_dir_all(&path("data/raft"), 0o700).unwrap();
@@ -563,10 +562,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `.ci/full privileged`"]
     fn a_group_may_read_a_key_of_root_and_not_one_of_another_user() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
+        assert!(nix::unistd::geteuid().is_root(), "run this test as root");
         let folder = folder();
         let key = folder.path().join("key");
         for (uid, mode, exposed) in [
