@@ -37,7 +37,9 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_styled_note;
 #[cfg(feature = "daemons")]
 use mintmark_daemon_commands as daemons;
+use mintmark_runtime::disk::BLOCKING_THREADS_MAX;
 use mintmark_runtime::host::Host;
+use mintmark_runtime::telemetry::flush_log;
 use mintmark_svid_files as svid_files;
 use tokio::runtime::Builder;
 
@@ -205,6 +207,7 @@ fn execute_on(
     command: impl Future<Output = Result<u8, Failure>>,
 ) -> ExitCode {
     let outcome = runtime
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
         .enable_all()
         .build()
         .map_err(|e| Failure::new("MM-3000", Exit::Failure, "cannot start").with_cause(&e))
@@ -212,6 +215,7 @@ fn execute_on(
             let outcome = runtime.block_on(command);
             // Dropping the runtime would wait forever for a read from a hung network mount.
             runtime.shutdown_timeout(Duration::from_secs(10));
+            flush_log();
             outcome
         });
     match outcome {

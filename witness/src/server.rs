@@ -109,7 +109,7 @@ async fn serve(
     tasks.spawn("listener", async move {
         server.serve(listener, &owner, watch).await;
     });
-    process.report_started(&Readiness::new());
+    process.report_started(&Readiness::new(), None);
     let ended = tokio::select! {
         () = process.drain().wait_for_start() => Ok(()),
         panic = tasks.wait_for_panic() => Err(panic),

@@ -69,7 +69,9 @@ impl Settings {
                 let problem = error_text::describe_with_causes(error);
                 format!("{} cannot be used: {problem}", file.display())
             };
-            let text = disk.read(file).map_err(|error| describe(&error))?;
+            let text = disk
+                .read_credential(file)
+                .map_err(|error| describe(&error))?;
             let found = parse_certificates(&text).map_err(|error| describe(&error))?;
             if found.is_empty() {
                 return Err(format!("{} contains no PEM certificate", file.display()));

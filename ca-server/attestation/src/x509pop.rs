@@ -127,7 +127,11 @@ impl X509PopAttestor {
         }
         let mut all = Vec::new();
         for file in self.settings.ca_files() {
-            let read = self.host.disk.read(file).map_err(|e| e.to_string());
+            let read = self
+                .host
+                .disk
+                .read_credential(file)
+                .map_err(|e| e.to_string());
             let read = read.and_then(|text| {
                 parse_certificates(&text).map_err(|error| error_text::describe_with_causes(&error))
             });

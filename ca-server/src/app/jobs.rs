@@ -44,7 +44,9 @@ pub async fn unseal_when_kek_appears(
     );
     let mut schedule = schedule(stop, CHECK_INTERVAL);
     while schedule.next().await {
-        match seal.try_unseal(disk.as_ref()) {
+        let (status, reader) = (seal.clone(), Arc::clone(&disk));
+        let attempt = disk.run(move || status.try_unseal(&*reader));
+        match attempt.await.unwrap_or(Ok(false)) {
             Ok(false) => {}
             Ok(true) => {
                 tracing::info!("the key-encryption key is available: this server is unsealed");

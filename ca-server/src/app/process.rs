@@ -1,11 +1,13 @@
 //! Runs a server from a configuration file as a daemon process (see `mintmark_runtime::daemon`).
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use mintmark_runtime::daemon::{DaemonConfig, DaemonProcess, ParentProcess, ProcessError};
+use mintmark_runtime::disk::DaemonDisk;
 use mintmark_runtime::environment::Environment;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::telemetry::LogFormat;
@@ -13,6 +15,9 @@ use mintmark_runtime::telemetry::LogFormat;
 use super::error::{RunError, StartError};
 use super::run;
 use crate::config::{Config, LoadError, load, parse};
+
+/// Limits the threads that requests can leave blocked on a stalled disk.
+const DISK_THREADS_MAX: usize = 512;
 
 impl DaemonConfig for Config {
     fn log_format(&self) -> LogFormat {
@@ -33,23 +38,25 @@ impl DaemonConfig for Config {
 /// # Errors
 /// Returns the startup or runtime failure.
 pub fn run_with_config_file(
-    host: Host,
+    mut host: Host,
     path: PathBuf,
     parent_process: Option<ParentProcess>,
 ) -> LocalBoxFuture<'static, Result<(), RunError>> {
     // Boxed, so that the calling crate does not compile the whole server again.
     async move {
-        let read = || load_file(&host, &path);
+        host.disk = Arc::new(DaemonDisk::new(host.disk, DISK_THREADS_MAX));
+        let reader = host.clone();
+        let read = move || load_file(&reader, &path);
         let config = read().map_err(StartError::from)?;
         let process =
             DaemonProcess::prepare(&host, &config, parent_process).map_err(StartError::from)?;
         let reloading = async {
             loop {
-                process.wait_for_reload(read).await;
+                process.wait_for_reload(read.clone()).await;
                 tracing::info!("the log filter was updated; other changes need a restart");
             }
         };
-        let started = |readiness: &_| process.report_started(readiness);
+        let started = |readiness: &_| process.report_started(readiness, None);
         let ended = tokio::select! {
             ended = run(host.clone(), config, process.drain().clone(), started) => ended,
             () = reloading => Ok(()),

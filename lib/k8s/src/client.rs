@@ -432,7 +432,7 @@ impl KubernetesClient {
         let content = self
             .host
             .disk
-            .read(&path)
+            .read_credential(&path)
             .map_err(|error| no_pod(&path, &error))?;
         certificates(&path, &content)
     }
@@ -442,7 +442,7 @@ impl KubernetesClient {
         let content = self
             .host
             .disk
-            .read(&path)
+            .read_credential(&path)
             .map_err(|error| no_pod(&path, &error))?;
         text_of(&path, &content)
     }
@@ -508,7 +508,8 @@ fn unusable(path: &Path, problem: impl fmt::Display) -> KubernetesError {
 }
 
 fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, KubernetesError> {
-    disk.read(path).map_err(|error| unusable(path, error))
+    disk.read_credential(path)
+        .map_err(|error| unusable(path, error))
 }
 
 fn text_of(path: &Path, content: &[u8]) -> Result<String, KubernetesError> {

@@ -15,7 +15,7 @@ use tokio::net::unix::pipe;
 
 use crate::Host;
 use crate::config;
-use crate::disk::Disk;
+use crate::disk::{Disk, STALL_TIMEOUT};
 use crate::drain::{DrainTrigger, DrainWatch, drain};
 use crate::error_text::describe_with_causes;
 use crate::hardening::{disable_dumps_and_ptrace, raise_open_files_limit};
@@ -24,7 +24,7 @@ use crate::service_manager::ServiceManager;
 use crate::signals;
 use crate::task::Tasks;
 use crate::task::periodic::LoopWaker;
-use crate::telemetry::{LogControl, LogFormat, LoggingError, init_logging, log_panics};
+use crate::telemetry::{LogControl, LogFormat, LoggingError, flush_log, init_logging, log_panics};
 
 /// `EX_USAGE` from sysexits. Service managers do not restart a daemon that exits with it.
 pub const EXIT_USAGE: u8 = 64;
@@ -83,6 +83,7 @@ impl ParentProcess {
 /// A process that runs one daemon.
 #[derive(Debug)]
 pub struct DaemonProcess {
+    disk: Arc<dyn Disk>,
     log: LogControl,
     reload: LoopWaker,
     drain: DrainWatch,
@@ -117,6 +118,7 @@ impl DaemonProcess {
         }
         let manager = ServiceManager::new(&tasks, &drain);
         Ok(Self {
+            disk: Arc::clone(&host.disk),
             log,
             reload,
             drain,
@@ -125,10 +127,11 @@ impl DaemonProcess {
         })
     }
 
-    /// Notifies the service manager that the daemon has started, and then reports changes in `readiness`.
-    pub fn report_started(&self, readiness: &Readiness) {
+    /// Notifies the service manager that the daemon has started, and then reports changes in `readiness`. After
+    /// `wait_max`, the service counts as started even if it is not ready.
+    pub fn report_started(&self, readiness: &Readiness, wait_max: Option<Duration>) {
         self.manager
-            .report_readiness(readiness, &self.drain, &self.tasks);
+            .report_readiness(readiness, wait_max, &self.drain, &self.tasks);
     }
 
     /// Returns the watch that signals shutdown.
@@ -139,14 +142,28 @@ impl DaemonProcess {
 
     /// Waits for a `SIGHUP` that reloads the configuration successfully, then applies the new log filter and returns
     /// the configuration.
-    pub async fn wait_for_reload<C: DaemonConfig, E: std::error::Error + 'static>(
+    pub async fn wait_for_reload<
+        C: DaemonConfig + Send + 'static,
+        E: std::error::Error + 'static,
+    >(
         &self,
-        load_config: impl Fn() -> Result<C, E>,
+        load_config: impl Fn() -> Result<C, E> + Clone + Send + 'static,
     ) -> C {
         loop {
             self.reload.wait().await;
             self.manager.report_reloading().await;
-            let problem = match load_config() {
+            // The caller also handles shutdown and failures, so it must not block on the file.
+            let load = load_config.clone();
+            let loading = self
+                .disk
+                .run(move || load().map_err(|error| describe_with_causes(&error)));
+            let loaded = match tokio::time::timeout(STALL_TIMEOUT, loading).await {
+                Ok(loaded) => loaded.unwrap_or_else(|error| Err(error.to_string())),
+                Err(_) => {
+                    Err("timed out reading the configuration: check its file system".to_owned())
+                }
+            };
+            let problem = match loaded {
                 Ok(config) => match self.log.set_filter(config.log_filter()) {
                     Ok(()) => {
                         self.manager.report_reloaded(None).await;
@@ -154,7 +171,7 @@ impl DaemonProcess {
                     }
                     Err(error) => describe_with_causes(&error),
                 },
-                Err(error) => describe_with_causes(&error),
+                Err(problem) => problem,
             };
             self.manager.report_reloaded(Some(&problem)).await;
             tracing::error!(error = problem, "keeping the previous configuration");
@@ -164,6 +181,8 @@ impl DaemonProcess {
     /// Stops the tasks that [`Self::prepare`] started.
     pub async fn finish(self) {
         self.tasks.shutdown(Duration::from_secs(1)).await;
+        // A fatal error is printed directly, and must be the last line.
+        flush_log();
     }
 }
 

@@ -14,8 +14,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use redb::{BackendError, StorageBackend};
 
+mod daemon;
 pub(crate) mod os;
 
+pub use self::daemon::{
+    BLOCKING_THREADS_MAX, DaemonDisk, STALL_TIMEOUT, without_blocking_other_tasks,
+};
 pub use self::os::OsDisk;
 
 /// Mode of a file that only its owner may read, such as keys and sealed state.
@@ -95,7 +99,7 @@ fn system_error<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e io::Error> {
 }
 
 /// Whole-file operations, locks and stores. The calls block, so they must either be short or run in
-/// [`Disk::run_blocking`].
+/// [`Disk::run_blocking`]. [`DaemonDisk`] limits the effect of a short call that stalls.
 #[async_trait]
 pub trait Disk: Send + Sync + fmt::Debug {
     /// Reads a whole file.
@@ -103,6 +107,15 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// # Errors
     /// `NotFound`, `PermissionDenied`, or `FileTooLarge` beyond [`READ_LEN_MAX`].
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+
+    /// Reads a small file that is reread for each use, such as a token or a certificate. While its file system is stalled,
+    /// a [`DaemonDisk`] returns the previous contents. Deleting the file still withdraws the credential.
+    ///
+    /// # Errors
+    /// As for [`Self::read`].
+    fn read_credential(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.read(path)
+    }
 
     /// Opens a file for streaming reads, such as a workload's executable.
     ///
@@ -374,6 +387,15 @@ pub trait Disk: Send + Sync + fmt::Debug {
                 "{path} has mode {mode:o}, so other users can read the secret in it: chmod 600 {path}"
             );
         }
+    }
+
+    /// Checks that this process may write to a file or directory, without writing. Simulated disks have a single user.
+    ///
+    /// # Errors
+    /// `NotFound`, `PermissionDenied`, `ReadOnlyFilesystem`.
+    fn check_writable(&self, path: &Path) -> io::Result<()> {
+        let _ = path;
+        Ok(())
     }
 
     /// Returns the capacity of the file system that contains `path`. Unsupported on simulated disks.

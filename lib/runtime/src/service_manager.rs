@@ -1,7 +1,7 @@
 //! Notifies a service manager, such as systemd, of readiness, reloads and shutdown, and sends watchdog pings.
 //!
-//! The daemon is reported ready only once no [`crate::readiness`] condition is pending. The pings come from a task, so
-//! they stop if the runtime hangs. Nothing is sent unless `NOTIFY_SOCKET` is set.
+//! The daemon is reported ready once no [`crate::readiness`] condition is pending, or after an optional timeout. The
+//! pings come from a task, so they stop if the runtime hangs. Nothing is sent unless `NOTIFY_SOCKET` is set.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::drain::DrainWatch;
 use crate::readiness::Readiness;
+use crate::sleep::sleep_or_forever;
 use crate::task::Tasks;
 
 /// Timeout for a notification, so that a hung service manager cannot block the daemon.
@@ -57,29 +58,41 @@ impl ServiceManager {
         Self::default()
     }
 
-    /// Reports changes in the daemon's readiness.
-    pub fn report_readiness(&self, readiness: &Readiness, drain: &DrainWatch, tasks: &Tasks) {
+    /// Reports changes in the daemon's readiness. After `wait_max`, the service counts as started in any case.
+    pub fn report_readiness(
+        &self,
+        readiness: &Readiness,
+        wait_max: Option<Duration>,
+        drain: &DrainWatch,
+        tasks: &Tasks,
+    ) {
         let (manager, readiness, drain) = (self.clone(), readiness.clone(), drain.clone());
         let stop = tasks.cancellation_token();
         tasks.spawn("status", async move {
             tokio::select! {
-                () = manager.tell_changes(&readiness) => {}
+                () = manager.tell_changes(&readiness, wait_max) => {}
                 () = drain.wait_for_start() => {}
                 () = stop.cancelled() => {}
             }
         });
     }
 
-    async fn tell_changes(&self, readiness: &Readiness) {
+    async fn tell_changes(&self, readiness: &Readiness, wait_max: Option<Duration>) {
+        let mut timeout = std::pin::pin!(sleep_or_forever(wait_max));
+        let mut has_timed_out = false;
         let mut pending = readiness.pending_conditions();
         loop {
             let status = status(&pending);
-            if pending.is_empty() && self.started.set(readiness.clone()).is_ok() {
+            if (pending.is_empty() || has_timed_out) && self.started.set(readiness.clone()).is_ok()
+            {
                 tell(&[NotifyState::Ready, NotifyState::Status(&status)]).await;
             } else {
                 tell(&[NotifyState::Status(&status)]).await;
             }
-            pending = readiness.wait_for_pending_change(&pending).await;
+            tokio::select! {
+                changed = readiness.wait_for_pending_change(&pending) => pending = changed,
+                () = &mut timeout, if self.started.get().is_none() => has_timed_out = true,
+            }
         }
     }
 

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 mod executor;
 pub mod periodic;
 
+pub(crate) use self::executor::is_priority_thread;
 pub use self::executor::{Executor, without_blocking_priority_tasks};
 
 /// The tasks of one real or simulated process. Clones share state.

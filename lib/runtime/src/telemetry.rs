@@ -6,6 +6,7 @@
 use std::fmt;
 use std::io::{self, IsTerminal as _};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use mintmark_identity::clock::Clock;
 use tracing::{Dispatch, Subscriber};
@@ -16,6 +17,15 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::{Layer, Registry, reload};
+
+use self::log_queue::LogQueue;
+
+mod log_queue;
+
+/// How long an exiting process waits for a blocked log.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+static PROCESS_QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -44,6 +54,9 @@ pub enum LoggingError {
     /// A subscriber is already installed.
     #[error("logging is already set up")]
     AlreadySet,
+    /// The thread that writes the log cannot be started.
+    #[error("cannot start the logging thread")]
+    Thread(#[source] io::Error),
     /// The subscriber has been dropped.
     #[error("logging is no longer set up")]
     SubscriberDropped,
@@ -102,19 +115,34 @@ impl LogControl {
     }
 }
 
-/// Sets up logging for the process, to standard error.
+/// Sets up logging for the process, to standard error. Call [`flush_log`] before the process exits.
 ///
 /// # Errors
-/// [`LoggingError::InvalidFilter`], [`LoggingError::AlreadySet`].
+/// [`LoggingError::InvalidFilter`], [`LoggingError::AlreadySet`], [`LoggingError::Thread`].
 pub fn init_logging(
     format: LogFormat,
     filter: &str,
     clock: Arc<dyn Clock>,
 ) -> Result<LogControl, LoggingError> {
     let color = wants_color();
-    let (dispatch, control) = subscriber(format, filter, clock, color, io::stderr)?;
+    let report_dropped = |lines| {
+        tracing::error!(
+            lines,
+            "dropped log lines because standard error was blocked or failing"
+        );
+    };
+    let queue = LogQueue::start(io::stderr(), report_dropped).map_err(LoggingError::Thread)?;
+    let (dispatch, control) = subscriber(format, filter, clock, color, Arc::clone(&queue))?;
     tracing::dispatcher::set_global_default(dispatch).map_err(|_| LoggingError::AlreadySet)?;
+    PROCESS_QUEUE.get_or_init(|| queue);
     Ok(PROCESS_LOG.get_or_init(|| control).clone())
+}
+
+/// Waits briefly until the queued log lines are written.
+pub fn flush_log() {
+    if let Some(queue) = PROCESS_QUEUE.get() {
+        queue.wait_until_drained(FLUSH_TIMEOUT);
+    }
 }
 
 /// Routes panics to the log, so that they are not lost among JSON lines.
@@ -124,6 +152,8 @@ pub fn log_panics() {
         let location = info.location().map(ToString::to_string).unwrap_or_default();
         let backtrace = std::backtrace::Backtrace::capture();
         tracing::error!(message, location, %backtrace, "panic");
+        // The panic may end the process.
+        flush_log();
     }));
 }
 

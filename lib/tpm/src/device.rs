@@ -114,7 +114,11 @@ impl BlockingTpm {
             .map_err(|error| TpmError::Malformed(error.to_string()))?;
         let certificates = match &self.settings.ek_certificate_path {
             Some(path) => {
-                let content = self.host.disk.read(path).map_err(|error| error.to_string());
+                let content = self
+                    .host
+                    .disk
+                    .read_credential(path)
+                    .map_err(|error| error.to_string());
                 let chain = content.and_then(|content| chain_in_file(&content, &endorsement_key));
                 chain.map_err(|problem| TpmError::CertificateFile(path.clone(), problem))?
             }
@@ -247,7 +251,11 @@ impl BlockingTpm {
 }
 
 fn read_password(host: &Host, path: &Path) -> Result<Tpm2bAuth, String> {
-    let content = SecretBytes::new(host.disk.read(path).map_err(|error| error.to_string())?);
+    let content = SecretBytes::new(
+        host.disk
+            .read_credential(path)
+            .map_err(|error| error.to_string())?,
+    );
     if let Ok(Some(mode)) = host.disk.mode_if_exposed(path) {
         return Err(format!("other users can read the file (mode {mode:o})"));
     }

@@ -78,7 +78,7 @@ impl NodeAttestor for K8sPsatAttestor {
                  `mintmark help node-attestation`"
             ))
         };
-        let file = self.disk.read(&self.settings.token_path);
+        let file = self.disk.read_credential(&self.settings.token_path);
         let file = file.map_err(|error| missing(&format!("cannot be read ({error})")))?;
         let file = SecretBytes::new(file);
         let token = std::str::from_utf8(file.expose()).map(str::trim);

@@ -219,7 +219,7 @@ impl X509PopAttestor {
     }
 
     fn read(&self, path: &Path) -> Result<SecretBytes, NoEvidence> {
-        let file = self.host.disk.read(path).map(SecretBytes::new);
+        let file = self.host.disk.read_credential(path).map(SecretBytes::new);
         file.map_err(|error| {
             let path = path.display();
             NoEvidence(format!(

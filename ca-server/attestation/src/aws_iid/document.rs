@@ -114,7 +114,9 @@ pub fn read_certificates(
         let error = error_text::describe_with_causes(error);
         format!("cannot use {}: {error}", file.display())
     };
-    let text = disk.read(file).map_err(|error| unusable(&error))?;
+    let text = disk
+        .read_credential(file)
+        .map_err(|error| unusable(&error))?;
     let certificates = parse_certificates(&text).map_err(|error| unusable(&error))?;
     if certificates.is_empty() {
         return Err(format!("{} contains no PEM certificate", file.display()));

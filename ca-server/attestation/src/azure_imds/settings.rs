@@ -79,7 +79,9 @@ impl Settings {
             let unusable = |cause: &dyn Display| {
                 format!("cannot use the CA bundle {} ({cause})", file.display())
             };
-            let content = disk.read(file).map_err(|error| unusable(&error))?;
+            let content = disk
+                .read_credential(file)
+                .map_err(|error| unusable(&error))?;
             // Microsoft publishes its certificates in DER.
             if Certificate::parse(&content).is_ok() {
                 roots.push(content.into());

@@ -100,6 +100,10 @@ impl Disk for OsDisk {
         if was_empty { sync_parent(path) } else { Ok(()) }
     }
 
+    fn check_writable(&self, path: &Path) -> io::Result<()> {
+        Ok(nix::unistd::access(path, nix::unistd::AccessFlags::W_OK)?)
+    }
+
     fn space(&self, path: &Path) -> io::Result<DiskSpace> {
         let found = statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);

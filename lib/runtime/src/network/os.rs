@@ -127,7 +127,7 @@ impl Network for OsNetwork {
         path: &Path,
         mode: SocketPermissions,
     ) -> io::Result<Box<dyn Listener>> {
-        let listener = UnixListener::bind_in_existing_directory(path, mode)
+        let listener = UnixListener::bind_on_blocking_thread(path.to_owned(), mode, true)
             .await
             .map_err(|error| io::Error::new(error.kind(), error))?;
         Ok(Box::new(listener))

@@ -7,14 +7,17 @@ use std::fmt;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use nix::fcntl::OFlag;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::disk::os::create_directories;
+use crate::disk::{Disk, OsDisk, without_blocking_other_tasks};
 use crate::error_text::describe_with_causes;
 use crate::network::{self, BoxStream, Listener, SocketPermissions};
 use crate::platform;
@@ -98,11 +101,16 @@ pub struct UnixListener {
     file: SocketFile,
     mode: SocketPermissions,
     /// The timer for checking that the socket file still exists.
-    look: Interval,
+    check_timer: Interval,
+    /// The running check, which is stored here because `accept` can be cancelled.
+    check: Option<SocketCheck>,
     reachable: watch::Sender<bool>,
     /// Whether it was bound by [`UnixListener::bind_in_existing_directory`].
     is_in_volume: bool,
 }
+
+/// Yields the outcome of binding again, or `None` if the socket file is intact.
+type SocketCheck = Pin<Box<dyn Future<Output = Option<Result<UnixListener, BindError>>> + Send>>;
 
 /// How often a listener checks that its socket file still exists.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -173,32 +181,61 @@ impl UnixListener {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode.socket))
             .map_err(failed)?;
         let listener = socket.listen(BACKLOG).map_err(failed)?;
-        let mut look = interval(SOCKET_CHECK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut check_timer = interval(SOCKET_CHECK_INTERVAL);
+        check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
             listener,
             file,
             mode,
-            look,
+            check_timer,
+            check: None,
             reachable: watch::Sender::new(true),
             is_in_volume: false,
         })
     }
 
     /// Recreates the socket if it was removed, for example by a `/tmp` cleaner or by a service manager whose units
-    /// share a directory.
-    async fn keep_reachable(&mut self) {
-        if self.file.is_there() {
+    /// share a directory. The file system may stall, so this runs on blocking threads while connections are accepted.
+    fn start_check(&self) -> SocketCheck {
+        let (path, id) = (self.file.path.clone(), self.file.id);
+        let (mode, is_in_volume) = (self.mode, self.is_in_volume);
+        Box::pin(async move {
+            let checked = path.clone();
+            let is_there = <dyn Disk>::run(&OsDisk, move || is_same_file(&checked, id));
+            // Binding is a separate step, so that it does not start after the listener was dropped.
+            if is_there.await.unwrap_or(true) {
+                return None;
+            }
+            Some(Self::bind_on_blocking_thread(path, mode, is_in_volume).await)
+        })
+    }
+
+    pub(super) async fn bind_on_blocking_thread(
+        path: PathBuf,
+        mode: SocketPermissions,
+        is_in_volume: bool,
+    ) -> Result<Self, BindError> {
+        let (runtime, target) = (Handle::current(), path.clone());
+        let bind = move || {
+            if is_in_volume {
+                runtime.block_on(Self::bind_in_existing_directory(&target, mode))
+            } else {
+                runtime.block_on(Self::bind(&target, mode))
+            }
+        };
+        let bound = <dyn Disk>::run(&OsDisk, bind).await;
+        bound.map_err(|source| BindError::Bind { path, source })?
+    }
+
+    fn finish_check(&mut self, rebound: Option<Result<Self, BindError>>) {
+        self.check = None;
+        let Some(again) = rebound else {
             // The socket may have been temporarily unreachable.
             self.reachable
                 .send_if_modified(|reachable| !std::mem::replace(reachable, true));
             return;
-        }
-        let path = self.file.path.clone();
-        let again = match self.is_in_volume {
-            true => Self::bind_in_existing_directory(&path, self.mode).await,
-            false => Self::bind(&path, self.mode).await,
         };
+        let path = &self.file.path;
         match again {
             Ok(again) => {
                 tracing::warn!(path = %path.display(), "the socket was removed; recreated it");
@@ -294,10 +331,16 @@ fn remove_file(path: &Path) -> io::Result<()> {
 impl Listener for UnixListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, network::ConnectionPeer)> {
         loop {
+            let is_checking = self.check.is_some();
+            let check = self.check.as_mut();
             let (stream, _) = tokio::select! {
                 accepted = self.listener.accept() => accepted?,
-                _ = self.look.tick() => {
-                    self.keep_reachable().await;
+                _ = self.check_timer.tick(), if !is_checking => {
+                    self.check = Some(self.start_check());
+                    continue;
+                }
+                rebound = async { check?.await }, if is_checking => {
+                    self.finish_check(rebound);
                     continue;
                 }
             };
@@ -342,8 +385,12 @@ impl fmt::Debug for UnixListener {
 /// The socket's directory entry, which is removed on drop if it is still the original.
 struct SocketFile {
     path: PathBuf,
-    device: u64,
-    inode: u64,
+    /// The device and inode numbers.
+    id: (u64, u64),
+}
+
+fn is_same_file(path: &Path, id: (u64, u64)) -> bool {
+    std::fs::symlink_metadata(path).is_ok_and(|found| (found.dev(), found.ino()) == id)
 }
 
 impl SocketFile {
@@ -351,14 +398,8 @@ impl SocketFile {
         let metadata = std::fs::symlink_metadata(path)?;
         Ok(Self {
             path: path.to_owned(),
-            device: metadata.dev(),
-            inode: metadata.ino(),
+            id: (metadata.dev(), metadata.ino()),
         })
-    }
-
-    fn is_there(&self) -> bool {
-        std::fs::symlink_metadata(&self.path)
-            .is_ok_and(|found| found.dev() == self.device && found.ino() == self.inode)
     }
 
     /// Disables removal on drop, since another file may have reused the inode number.
@@ -369,10 +410,12 @@ impl SocketFile {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        if self.is_there() {
-            // Best effort: the next bind detects a leftover socket as stale.
-            let _ = remove_file(&self.path);
-        }
+        without_blocking_other_tasks(|| {
+            if is_same_file(&self.path, self.id) {
+                // Best effort: the next bind detects a leftover socket as stale.
+                let _ = remove_file(&self.path);
+            }
+        });
     }
 }
 

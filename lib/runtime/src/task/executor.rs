@@ -56,9 +56,13 @@ impl Executor {
     }
 }
 
+pub(crate) fn is_priority_thread() -> bool {
+    IS_PRIORITY_THREAD.get()
+}
+
 /// Runs slow synchronous work. On the priority runtime, other tasks are moved to another thread while it runs.
 pub fn without_blocking_priority_tasks<T>(work: impl FnOnce() -> T) -> T {
-    if IS_PRIORITY_THREAD.get() {
+    if is_priority_thread() {
         tokio::task::block_in_place(work)
     } else {
         work()

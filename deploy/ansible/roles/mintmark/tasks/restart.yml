@@ -6,7 +6,8 @@
   when: ansible_check_mode
 
 # A unit is ready only once there is a quorum, and has no start timeout. A server that was down may need the servers that
-# come later in the play, so the task waits only for its admin socket.
+# come later in the play, so the task waits only for its admin socket. An agent's unit also starts without a server, so
+# the task waits for its status.
 - name: Restart the {{ mintmark_daemon }}
   ansible.builtin.command:
     argv:
@@ -23,6 +24,12 @@
         systemctl start --no-block mintmark-server
         until sleep 1; mintmark cluster status >/dev/null 2>&1; do
           if systemctl is-failed --quiet mintmark-server; then exit 1; fi
+        done
+        {% endif %}
+        {% if mintmark_daemon == 'agent' %}
+        until [ "$(systemctl show --value --property StatusText mintmark-agent)" = ready ]; do
+          if systemctl is-failed --quiet mintmark-agent; then exit 1; fi
+          sleep 1
         done
         {% endif %}
   register: _mintmark_restart
