@@ -29,6 +29,7 @@ use crate::{
     local_api::LocalApiState,
     server_client::ServerClient,
     server_tls::OwnSvid,
+    storage_health::StorageHealth,
     workload::attestor::{AttestedProcess, ContainerName, PodKey},
 };
 use mintmark_identity::tls::SvidSource;
@@ -49,6 +50,7 @@ pub struct AgentAdminService {
     /// Whether an update stream is open.
     pub connected: watch::Receiver<bool>,
     pub started_at: Timestamp,
+    pub storage: StorageHealth,
     /// The configured brokers.
     pub brokers: Vec<SpiffeId>,
 }
@@ -229,6 +231,7 @@ impl AgentAdmin for AgentAdminService {
         &self,
         _request: Request<GetStatusRequest>,
     ) -> Result<Response<AgentStatus>, Status> {
+        self.storage.check_now().await;
         let state: Arc<AgentState> = self.local_api.cache.current();
         let own = self.own_svid.svid();
         let refused = self.server_refusal.get();

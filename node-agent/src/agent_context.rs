@@ -13,6 +13,7 @@ use crate::{
     metrics::Metrics,
     server_client::ServerClient,
     server_tls::{ClientTls, OwnSvid},
+    storage_health::StorageHealth,
 };
 
 #[derive(Clone, Debug)]
@@ -23,6 +24,7 @@ pub struct AgentContext {
     pub cache: AgentCache,
     /// The position up to which the cache is persisted.
     pub saved_cache_position: watch::Receiver<Option<SavedCachePosition>>,
+    pub storage: StorageHealth,
     /// The agent's own SVID, as presented in TLS.
     pub own_svid: OwnSvid,
     /// The reason that servers currently reject the agent, if any.

@@ -220,7 +220,7 @@ impl AgentSvidManager {
             let now = self.host.clock.now();
             // Retry a failed save: the agent needs the SVID after a restart.
             if let Some(own) = identity.as_ref().filter(|_| !kept) {
-                kept = self.keep(own);
+                kept = self.keep(own).await;
             }
             // Mark the bundle as seen before reading it, so that a change during the step below interrupts the next
             // wait immediately.
@@ -238,7 +238,8 @@ impl AgentSvidManager {
             );
             // A ban or eviction stops the agent, unless it can attest again.
             if let Some(denial) = denied {
-                self.reset_after_denial(denial, identity.take().as_ref())?;
+                self.reset_after_denial(denial, identity.take().as_ref())
+                    .await?;
                 continue;
             }
             if self
@@ -256,7 +257,7 @@ impl AgentSvidManager {
                 step => match self.perform(step, identity.as_ref(), recheck, &stop).await {
                     Some(Ok(fresh)) => {
                         attempts.record_success();
-                        kept = self.keep(&fresh);
+                        kept = self.keep(&fresh).await;
                         self.adopt(&fresh, identity.as_ref());
                         identity = Some(fresh);
                         continue;
@@ -400,8 +401,9 @@ impl AgentSvidManager {
 
     /// Saves a new SVID and returns whether that succeeded. An unsaved SVID is still used: its key is on disk, so the
     /// agent can resume after a restart.
-    fn keep(&self, identity: &StoredIdentity) -> bool {
-        let kept = self.store.save(identity);
+    async fn keep(&self, identity: &StoredIdentity) -> bool {
+        let identity = identity.clone();
+        let kept = self.store.run(move |store| store.save(&identity)).await;
         if let Err(error) = &kept {
             tracing::error!(
                 code = %code::DISK, error = error_text::describe_with_causes(error),

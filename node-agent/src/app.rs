@@ -31,6 +31,7 @@ use crate::{
     code,
     config::{Config, LoadError},
     listeners::{ListenError, Listeners},
+    storage_health::StorageHealth,
     trust::TrustError,
     workload::WorkloadAttestors,
 };
@@ -157,7 +158,7 @@ impl Agent {
     /// # Errors
     /// Returns a [`StartError`], in which case nothing is left running.
     pub async fn start_with_attestors(
-        host: Host,
+        mut host: Host,
         config: Config,
         workload_attestors: WorkloadAttestors,
     ) -> Result<RunningAgent, StartError> {
@@ -166,7 +167,9 @@ impl Agent {
             version = env!("CARGO_PKG_VERSION"),
             "starting the node agent"
         );
-        let opened = open_files(&host, &config)?;
+        let storage = StorageHealth::new(host.disk, &config);
+        host.disk = storage.disk();
+        let opened = open_files(&host, &config, storage)?;
         let restarted_at = opened.identity.is_some().then(Instant::now);
         let (drain, watch) = mintmark_runtime::drain::drain();
         let (tasks, readiness) = (Tasks::new(), Readiness::new());
@@ -177,6 +180,7 @@ impl Agent {
         // The agent must not report ready until every component has started.
         let starting = readiness.add_condition("start");
         listeners.serve(&core, &config, &tasks, &watch, &readiness)?;
+        core.storage.start(&tasks);
         let (lock, failure) =
             core.start_jobs(opened, pending_log_checks, &config, &tasks, &readiness);
         starting.complete();
@@ -224,6 +228,12 @@ impl RunningAgent {
     #[must_use]
     pub fn server_refusal_message(&self) -> Option<String> {
         Some(self.context.server_refusal.get()?.to_string())
+    }
+
+    /// Checks and repairs the state directories, and returns the problem that remains.
+    pub async fn check_storage(&self) -> Option<String> {
+        self.context.storage.check_now().await;
+        self.context.storage.watch().borrow().clone()
     }
 
     /// Returns a snapshot of the agent's state.

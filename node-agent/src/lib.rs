@@ -33,6 +33,7 @@ mod rotation;
 pub mod sds;
 mod server_client;
 mod server_tls;
+mod storage_health;
 mod sync;
 #[cfg(test)]
 mod testing;

@@ -307,6 +307,7 @@ fn admin_routes(context: &AgentContext, config: &Config) -> (Routes, ServiceHeal
         servers: context.servers.clone(),
         connected: context.connected.subscribe(),
         started_at: context.started_at,
+        storage: context.storage.clone(),
         brokers: brokers.map(|broker| broker.spiffe_id.clone()).collect(),
     };
     let routes = Routes::new(admin.service());

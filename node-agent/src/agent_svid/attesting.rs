@@ -51,7 +51,7 @@ impl AgentSvidManager {
             KeyWithCsr::from_pkcs8(pkcs8.expose(), Some(id))
                 .map_err(|error| AttemptFailure::Retryable(error.to_string()))?
         } else {
-            self.key_for_next_request(identity)?
+            self.key_for_next_request(identity).await?
         };
         let servers = self.servers_for_renewal(identity);
         let reason = match self.attest(Some((key, servers))).await {
@@ -91,7 +91,9 @@ impl AgentSvidManager {
         let (key, servers) = match renewal {
             Some(renewal) => renewal,
             None => (
-                self.store.next_key(algorithm, None)?,
+                self.store
+                    .run(move |store| store.next_key(algorithm, None))
+                    .await?,
                 self.servers.for_enrolment(),
             ),
         };

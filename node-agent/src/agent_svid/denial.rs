@@ -18,12 +18,12 @@ use crate::{
 
 impl AgentSvidManager {
     /// Discards the denied identity. An evicted agent attests again if it can.
-    pub(super) fn reset_after_denial(
+    pub(super) async fn reset_after_denial(
         &mut self,
         denial: AgentDenial,
         identity: Option<&StoredIdentity>,
     ) -> Result<(), FatalAgentError> {
-        let error = self.denied(denial, identity);
+        let error = self.denied(denial, identity).await;
         if denial == AgentDenial::Banned || !self.can_reattest() {
             return Err(error);
         }
@@ -53,7 +53,7 @@ impl AgentSvidManager {
     }
 
     /// Deletes the identity of a denied agent.
-    fn denied(
+    async fn denied(
         &self,
         denial: AgentDenial,
         stored_identity: Option<&StoredIdentity>,
@@ -69,7 +69,7 @@ impl AgentSvidManager {
             evidence: stored_identity
                 .map_or_else(String::new, |own| own.evidence_fingerprint.clone()),
         };
-        if let Err(error) = self.store.delete(Some(&note)) {
+        if let Err(error) = self.store.run(move |store| store.delete(Some(&note))).await {
             tracing::error!(code = %code::DISK, %error, "failed to remove the denied identity");
         }
         fatal_error_for_denial(denial, agent_id)

@@ -28,7 +28,7 @@ impl AgentSvidManager {
     ///
     /// All requests to replace a given SVID use the same key. A server may process an earlier request after a later one
     /// has completed. It then identifies the agent by the earlier request's key, so that key must still exist.
-    pub(super) fn key_for_next_request(
+    pub(super) async fn key_for_next_request(
         &mut self,
         identity: &StoredIdentity,
     ) -> Result<KeyWithCsr, AttemptFailure> {
@@ -37,7 +37,11 @@ impl AgentSvidManager {
         let can_recertify = self.can_recertify(identity);
         if self.recertified_serial.as_ref() != Some(&serial) || !can_recertify {
             self.recertified_serial = None;
-            let error = match self.store.next_key(self.key_algorithm(), id) {
+            let (algorithm, id) = (self.key_algorithm(), id.cloned());
+            let next_key = self
+                .store
+                .run(move |store| store.next_key(algorithm, id.as_ref()));
+            let error = match next_key.await {
                 Err(error) if can_recertify => error,
                 key => return Ok(key?),
             };
@@ -61,7 +65,7 @@ impl AgentSvidManager {
         &mut self,
         identity: &StoredIdentity,
     ) -> Result<StoredIdentity, AttemptFailure> {
-        let key = self.key_for_next_request(identity)?;
+        let key = self.key_for_next_request(identity).await?;
         let request = IssueX509Request {
             items: Vec::new(),
             agent_csr: key.csr.clone(),

@@ -37,7 +37,7 @@ impl AgentSvidManager {
         &mut self,
         identity: &StoredIdentity,
     ) -> Result<StoredIdentity, AttemptFailure> {
-        let key = self.key_for_next_request(identity)?;
+        let key = self.key_for_next_request(identity).await?;
         let mut refused = None;
         // A server may have certified the next key even though its response was lost.
         for last in self.store.current_and_next_keys()? {

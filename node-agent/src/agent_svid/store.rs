@@ -15,10 +15,14 @@ use mintmark_identity::{
     svid::x509::X509Svid, trust_domain::TrustDomain,
 };
 use mintmark_runtime::disk::{Disk, MODE_DIRECTORY, MODE_PUBLIC, MODE_SECRET};
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::{cache::state::AgentDenial, csr::KeyWithCsr};
+
+mod background;
 
 /// Version of the record's layout.
 const VERSION: u32 = 1;
@@ -33,6 +37,9 @@ pub struct IdentityStore {
     next_p256_key: PathBuf,
     /// A separate file, because a server may know the agent by a next key of the algorithm that it used before.
     next_ml_dsa_key: PathBuf,
+    write_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The time at which the latest write is overdue.
+    write_deadline: Arc<Mutex<Instant>>,
 }
 
 /// The agent's SVID and when to renew it.
@@ -93,6 +100,8 @@ pub enum IdentityStoreError {
         /// The operating system's error.
         source: io::Error,
     },
+    #[error("the write to the agent's directories did not finish in time")]
+    Stalled,
     #[error("{} is damaged: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
     #[error("{} contains an identity from trust domain {found}", path.display())]
@@ -129,7 +138,15 @@ impl IdentityStore {
             key: keys_dir.join("agent.key"),
             next_p256_key: keys_dir.join("agent.next.key"),
             next_ml_dsa_key: keys_dir.join("agent.next-ml-dsa.key"),
+            write_lock: Arc::default(),
+            write_deadline: Arc::new(Mutex::new(Instant::now())),
         })
+    }
+
+    /// Reads the files that are needed later, after which the agent's disk serves them from memory.
+    pub fn preload(&self) {
+        // An error is reported when the file is needed.
+        let _ = (self.current_and_next_keys(), self.load_denial());
     }
 
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, IdentityStoreError> {
@@ -204,7 +221,10 @@ impl IdentityStore {
             };
             match X509Svid::new(certificates.clone(), SecretBytes::new(key)) {
                 Ok(svid) => {
-                    self.promote(&svid)?;
+                    // The identity is usable as it is, so a full disk must not prevent the start.
+                    if let Err(error) = self.promote(&svid) {
+                        tracing::warn!(%error, "failed to promote the agent's next key");
+                    }
                     let renew_at = Timestamp::from_unix_millis(record.renew_at_ms);
                     let svid = Arc::new(svid);
                     return Ok(Some(StoredIdentity {
@@ -286,7 +306,10 @@ impl IdentityStore {
                 path: self.record.clone(),
                 reason: error.to_string(),
             })?;
-        self.write(&self.record, &bytes, MODE_PUBLIC)?;
+        // A save that timed out may have finished since. Repeating it would time out again on a slow disk.
+        if self.read(&self.record).ok().flatten().as_ref() != Some(&bytes) {
+            self.write(&self.record, &bytes, MODE_PUBLIC)?;
+        }
         self.promote(&identity.svid)?;
         self.remove(&self.denial_path)?;
         Ok(())
@@ -311,9 +334,10 @@ impl IdentityStore {
     }
 
     fn next_key_path(&self, is_post_quantum: bool) -> &Path {
-        match is_post_quantum {
-            true => &self.next_ml_dsa_key,
-            false => &self.next_p256_key,
+        if is_post_quantum {
+            &self.next_ml_dsa_key
+        } else {
+            &self.next_p256_key
         }
     }
 

@@ -97,6 +97,7 @@ impl AgentContext {
             local_api: surface,
             cache,
             saved_cache_position: opened.cache_writer.watch_saved_cache_position(),
+            storage: opened.storage.clone(),
             own_svid: own,
             server_refusal: CurrentServerRefusal::default(),
             servers,
@@ -127,6 +128,7 @@ impl AgentContext {
             attestor,
             cache_writer,
             state: _,
+            storage: _,
         } = opened;
         let host = &self.local_api.host;
         let shown = self.show_kept(own_svid.as_ref());

@@ -23,12 +23,14 @@ use crate::{
     config::{AttestationEvidence, CacheKeyLocation, Config},
     pinning::PinnedTrustDomainKey,
     server_tls::{self, ClientTls},
+    storage_health::{CACHE_FILE, StorageHealth},
     trust::ServerTrust,
 };
 
 /// Resources opened before any task starts.
 pub(super) struct StartupResources {
     pub lock: Box<dyn DiskLock>,
+    pub storage: StorageHealth,
     pub store: IdentityStore,
     pub identity: Option<StoredIdentity>,
     pub trust: ServerTrust,
@@ -38,13 +40,18 @@ pub(super) struct StartupResources {
     pub state: AgentState,
 }
 
-pub(super) fn open_files(host: &Host, config: &Config) -> Result<StartupResources, StartError> {
+pub(super) fn open_files(
+    host: &Host,
+    config: &Config,
+    storage: StorageHealth,
+) -> Result<StartupResources, StartError> {
     let now = host.clock.now();
-    let lock = lock(host, &config.data_dir)?;
+    let lock = lock(host, &storage, &config.data_dir)?;
     let domain = config.trust_domain.clone();
     let disk = Arc::clone(&host.disk);
     let store = IdentityStore::open(disk, domain.clone(), &config.data_dir, &config.keys_dir)
         .map_err(StartError::Identity)?;
+    store.preload();
     let own = match store.load() {
         Ok(own) => own,
         Err(error @ IdentityStoreError::TrustDomainMismatch { .. }) => {
@@ -84,12 +91,17 @@ pub(super) fn open_files(host: &Host, config: &Config) -> Result<StartupResource
         trust,
         pinned_trust_domain_key: pinning,
         attestor,
-        cache_writer,
+        cache_writer: cache_writer.with_checks(storage.watch_checks()),
+        storage,
         state,
     })
 }
 
-fn lock(host: &Host, data_dir: &Path) -> Result<Box<dyn DiskLock>, StartError> {
+fn lock(
+    host: &Host,
+    storage: &StorageHealth,
+    data_dir: &Path,
+) -> Result<Box<dyn DiskLock>, StartError> {
     let failed = |source| StartError::Disk {
         path: data_dir.to_owned(),
         source,
@@ -97,17 +109,15 @@ fn lock(host: &Host, data_dir: &Path) -> Result<Box<dyn DiskLock>, StartError> {
     host.disk
         .create_dir_all(data_dir, MODE_DIRECTORY)
         .map_err(failed)?;
-    host.disk
-        .lock_exclusive(&data_dir.join("lock"))
-        .map_err(|error| {
-            if error.kind() == io::ErrorKind::WouldBlock {
-                StartError::DataDirInUse {
-                    path: data_dir.to_owned(),
-                }
-            } else {
-                failed(error)
+    storage.lock().map_err(|error| {
+        if error.kind() == io::ErrorKind::WouldBlock {
+            StartError::DataDirInUse {
+                path: data_dir.to_owned(),
             }
-        })
+        } else {
+            failed(error)
+        }
+    })
 }
 
 /// Builds the configured attestor. It is optional if the agent already has an identity, because the token file may have
@@ -143,7 +153,7 @@ fn cache_writer(
     now: Timestamp,
 ) -> (CacheFileWriter, AgentState) {
     let empty = AgentState::new(config.trust_domain.clone());
-    let file = config.data_dir.join("cache.sealed");
+    let file = config.data_dir.join(CACHE_FILE);
     let without = |empty: AgentState| {
         // Remove the old file. Otherwise it could restore withdrawn SVIDs if the key is configured again.
         match host.disk.remove_file(&file) {
@@ -174,7 +184,7 @@ fn cache_writer(
         }
     };
     let place = CacheFile {
-        file: config.data_dir.join("cache.sealed"),
+        file: config.data_dir.join(CACHE_FILE),
         key,
     };
     let agent = identity.map(|own| own.svid.spiffe_id().to_string());

@@ -123,6 +123,7 @@ pub struct CacheFileWriter {
     written: Option<WrittenFile>,
     saved_cache_position: watch::Sender<Option<SavedCachePosition>>,
     empty_state: AgentState,
+    checks: Option<watch::Receiver<()>>,
 }
 
 impl CacheFileWriter {
@@ -136,6 +137,7 @@ impl CacheFileWriter {
             written: None,
             saved_cache_position: watch::Sender::new(None),
             empty_state,
+            checks: None,
         }
     }
 
@@ -184,9 +186,17 @@ impl CacheFileWriter {
                 written,
                 saved_cache_position: kept,
                 empty_state,
+                checks: None,
             },
             state,
         )
+    }
+
+    /// Whenever `checks` changes, the file is rewritten if it has been deleted or truncated.
+    #[must_use]
+    pub fn with_checks(mut self, checks: watch::Receiver<()>) -> Self {
+        self.checks = Some(checks);
+        self
     }
 
     /// Watches the position up to which the cache is persisted.
@@ -198,7 +208,7 @@ impl CacheFileWriter {
     /// Writes cache changes until `stop` is cancelled, then flushes. `own_svid` provides the agent ID after
     /// attestation.
     pub async fn run(mut self, cache: AgentCache, own_svid: OwnSvid, stop: CancellationToken) {
-        let mut changes = cache.watch();
+        let (mut changes, mut checks) = (cache.watch(), self.checks.take());
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         loop {
             let state = Arc::clone(&changes.borrow_and_update());
@@ -218,6 +228,7 @@ impl CacheFileWriter {
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
                 () = sleep_or_forever(retry) => {}
+                Some(()) = async { checks.as_mut()?.changed().await.ok() } => self.check_file().await,
                 () = stop.cancelled() => {
                     let state = cache.current();
                     if let Err(error) = self.keep(&state).await {
@@ -226,6 +237,22 @@ impl CacheFileWriter {
                     return;
                 }
             }
+        }
+    }
+
+    async fn check_file(&mut self) {
+        let (Some(cache_file), Some(written)) = (&self.cache_file, &self.written) else {
+            return;
+        };
+        let (disk, path, length) = (
+            Arc::clone(&self.host.disk),
+            cache_file.file.clone(),
+            written.length,
+        );
+        let check = move || check_length(&*disk, &path, length);
+        if let Ok(Err(error)) = self.host.disk.run(check).await {
+            tracing::warn!(%error, "the cache is missing or damaged; rewriting it");
+            self.written = None;
         }
     }
 
@@ -256,7 +283,7 @@ impl CacheFileWriter {
         if state.denial.is_some() {
             self.written = None;
             // A denied agent must not serve SVIDs after a restart.
-            remove_checked(&self.host, &place.file)?;
+            remove_in_background(&self.host, &place.file).await?;
             self.saved_cache_position
                 .send_replace(SavedCachePosition::of(state));
             return Ok(());
@@ -276,7 +303,7 @@ impl CacheFileWriter {
         if let Err(error) = done {
             self.written = None;
             if let Some(place) = &self.cache_file {
-                remove_checked(&self.host, &place.file)?;
+                remove_in_background(&self.host, &place.file).await?;
             }
             tracing::warn!(code = %code::DISK, %error, "keeping the cache in memory only for now");
         }
@@ -341,10 +368,26 @@ async fn append(
     let sealed = sealer.seal(&plain).map_err(io::Error::other)?;
     let length = written.length.saturating_add(sealed.len());
     let (disk, path) = (Arc::clone(&host.disk), cache_file.file.clone());
-    host.disk.run(move || disk.append(&path, &sealed)).await??;
+    let expected = written.length;
+    let append = move || {
+        // Appending to a deleted file would create one without a header.
+        check_length(&*disk, &path, expected)?;
+        disk.append(&path, &sealed)
+    };
+    host.disk.run(append).await??;
     written.length = length;
     written.state = state.clone();
     Ok(true)
+}
+
+fn check_length(disk: &dyn disk::Disk, path: &Path, expected: usize) -> io::Result<()> {
+    let length = disk.length(path)?;
+    if usize::try_from(length) == Ok(expected) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "it has {length} bytes instead of {expected}"
+    )))
 }
 
 /// Returns the encryption context that binds a file to one agent.
@@ -386,6 +429,13 @@ fn remove(host: &Host, file: &Path) {
     if let Err(error) = remove_checked(host, file) {
         tracing::warn!(code = %code::DISK, %error, "failed to remove the old cache");
     }
+}
+
+async fn remove_in_background(host: &Host, file: &Path) -> io::Result<()> {
+    let (remover, file) = (host.clone(), file.to_owned());
+    host.disk
+        .run(move || remove_checked(&remover, &file))
+        .await?
 }
 
 fn remove_checked(host: &Host, file: &Path) -> io::Result<()> {

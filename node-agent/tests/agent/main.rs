@@ -42,6 +42,7 @@ mod rotation;
 mod sds;
 mod search;
 mod shared_entries;
+mod storage;
 mod token_exchange;
 mod told;
 mod withdrawals;
