@@ -1,6 +1,6 @@
 //! A development cluster of one build, with as many entries as wanted.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -9,14 +9,12 @@ use mintmark_proto::spire::entry::{BatchCreateEntryRequest, CountEntriesRequest}
 use mintmark_proto::spire::types;
 
 use crate::admin;
-use crate::table::print_row;
 
 /// Entries of one request.
 const CHUNK: usize = 500;
 
 /// A development cluster of one build; it ends with the value.
 pub struct DevCluster {
-    binary: PathBuf,
     child: Child,
     /// Where its daemons are.
     pub endpoints: Endpoints,
@@ -46,7 +44,6 @@ impl DevCluster {
             tokio::time::sleep(Duration::from_millis(10)).await;
             if let Ok(text) = std::fs::read_to_string(&endpoints) {
                 let cluster = Self {
-                    binary: binary.to_owned(),
                     child,
                     endpoints: serde_json::from_str(&text).unwrap(),
                 };
@@ -60,17 +57,6 @@ impl DevCluster {
                 return cluster;
             }
         }
-    }
-
-    /// Process of its first server.
-    pub fn first_server_pid(&self) -> u32 {
-        self.endpoints.servers[0].pid.try_into().unwrap()
-    }
-
-    /// Prints a row that names the build.
-    pub fn print_row(&self, what: &str, figure: &str) {
-        let name = self.binary.file_name().unwrap().to_string_lossy();
-        print_row(&format!("{name}: {what}"), figure);
     }
 
     /// How many entries it has, if it answers.

@@ -35,6 +35,7 @@ pub mod raw_signatures;
 pub mod sample_log;
 pub mod spire;
 pub mod table;
+pub mod uprobe;
 pub mod wait;
 
 pub const TRUST_DOMAIN: &str = "example.org";

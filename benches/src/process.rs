@@ -17,8 +17,17 @@ pub fn cpu_time(pid: u32) -> Duration {
 
 /// Resident memory of a process, in MiB; 0 if it has exited but is not reaped yet.
 pub fn resident_mib(pid: u32) -> f64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    read_mib(&format!("/proc/{pid}/status"), "VmRSS:")
+}
+
+/// Memory that new processes can use without swapping, in MiB.
+pub fn available_mib() -> f64 {
+    read_mib("/proc/meminfo", "MemAvailable:")
+}
+
+fn read_mib(path: &str, field: &str) -> f64 {
+    let text = std::fs::read_to_string(path).expect(path);
+    let line = text.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
     kib.unwrap_or(0.0) / 1024.0
 }

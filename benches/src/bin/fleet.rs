@@ -25,11 +25,14 @@ enum Command {
         /// Builds of Mintmark, or SPIRE's server if the file is named spire-server
         #[arg(required = true, value_name = "[LABEL=]BINARY")]
         targets: Vec<String>,
+        /// Run all targets this many times, alternately, and print the median and range of each figure
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+        rounds: u8,
         /// Also write the results to this file
         #[arg(long, value_name = "FILE")]
         json: Option<PathBuf>,
         /// Abort a scenario after this time. Scenarios that share a fleet count as one
-        #[arg(long, default_value_t = 600)]
+        #[arg(long, default_value_t = 1800)]
         limit_seconds: u64,
         /// Log filter for the embedded agents, such as `node_agent=debug`
         #[arg(long, default_value = "off")]
@@ -52,18 +55,31 @@ fn main() -> Result<()> {
     match Command::parse() {
         Command::Run {
             targets,
+            rounds,
             json,
             limit_seconds,
             log,
             settings,
         } => {
+            settings.validate()?;
             init_logging(LogFormat::Text, &log, Arc::new(SystemClock))?;
             mintmark_runtime::hardening::raise_open_files_limit();
             let (mut report, limit) = (Report::new(json), Duration::from_secs(limit_seconds));
-            for target in &targets {
-                let (label, binary) = target.split_once('=').unwrap_or((target, target));
-                label.clone_into(&mut report.target);
-                runner::run(Path::new(binary), &settings, limit, &mut report)?;
+            let split = targets
+                .iter()
+                .map(|one| one.split_once('=').unwrap_or((one, one)));
+            let mut targets = Vec::from_iter(split);
+            let labels = Vec::from_iter(targets.iter().map(|(label, _)| *label));
+            for round in 1..=rounds {
+                for (label, binary) in &targets {
+                    report.start_run(label, round);
+                    runner::run(Path::new(binary), &settings, limit, &mut report)?;
+                }
+                // A machine that slows down during a round must not favour the same target each time.
+                targets.rotate_left(1);
+            }
+            if rounds > 1 {
+                report.print_summary(&labels);
             }
             ensure!(
                 report.failures == 0,

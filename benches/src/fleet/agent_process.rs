@@ -4,7 +4,8 @@
 //! was built.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use mintmark_workload_api::client::Client;
@@ -35,17 +36,32 @@ impl AgentProcess {
     pub async fn start(cluster: &Cluster) -> Result<Self> {
         let admin = cluster.admin();
         let token = admin.create_join_token(None).await?;
-        let pin = hex::encode(admin.status().await?.trust_domain_key_pin);
+        let pin = admin.status().await?.trust_domain_key_pin;
         let id = join_token_agent_id(TRUST_DOMAIN, &token);
         let workload = format!("spiffe://{TRUST_DOMAIN}/workload");
         let entries = [entry(&workload, &id, &workload_selector())];
         admin.create_entries(&entries).await?;
         let directory = cluster.directory().join("agent");
-        let (dir, api) = (directory.display(), &cluster.servers[0].endpoints.api);
-        let config = format!(
-            r#"trust_domain = "{TRUST_DOMAIN}"
-server_addresses = ["{api}"]
-join_token = "{token}"
+        let servers = [cluster.servers[0].endpoints.api.clone()];
+        let config = agent_config(&directory, &servers, &pin) + &format!("join_token = {token:?}");
+        let arguments = ["agent", "run", "--config"];
+        let daemon = Daemon::start(&cluster.binary, &arguments, &directory, &config)?;
+        let (views, view) = watch::channel(AgentView::default());
+        tokio::spawn(follow_workload(directory, views));
+        let handle = AgentHandle { id, view };
+        let served = handle.wait_until(|view| view.svids > 0);
+        let served = tokio::time::timeout(Duration::from_secs(30), served).await;
+        served.with_context(|| format!("the agent serves no SVID: {}", daemon.log_tail()))??;
+        Ok(Self { daemon, handle })
+    }
+}
+
+/// An agent's configuration, without its evidence.
+pub fn agent_config(directory: &Path, servers: &[String], pin: &[u8]) -> String {
+    let (dir, pin) = (directory.display(), hex::encode(pin));
+    format!(
+        r#"trust_domain = "{TRUST_DOMAIN}"
+server_addresses = {servers:?}
 trust_domain_key = "{pin}"
 data_dir = "{dir}/data"
 keys_dir = "{dir}/keys"
@@ -53,24 +69,21 @@ cache_key_dir = "{dir}/run"
 socket_path = "{dir}/public/api.sock"
 admin_socket_path = "{dir}/private/admin.sock"
 "#
-        );
-        let arguments = ["agent", "run", "--config"];
-        let daemon = Daemon::start(&cluster.binary, &arguments, &directory, &config)?;
-        let endpoint: Endpoint = format!("unix://{dir}/public/api.sock").parse()?;
-        let (views, view) = watch::channel(AgentView::default());
-        tokio::spawn(async move {
-            while !views.is_closed() {
-                // The agent may not listen yet, or may have no identity for the workload yet.
-                let _ = Box::pin(follow_stream(&endpoint, &views)).await;
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        });
-        let handle = AgentHandle { id, view };
-        let served = handle.wait_until(|view| view.svids > 0);
-        let served = tokio::time::timeout(Duration::from_secs(30), served).await;
-        served.with_context(|| format!("the agent serves no SVID: {}", daemon.log_tail()))??;
-        Ok(Self { daemon, handle })
+    )
+}
+
+/// Acts as a workload of the agent in `directory`, for as long as the view has a receiver.
+pub async fn follow_workload(directory: PathBuf, views: watch::Sender<AgentView>) -> Result<()> {
+    let endpoint: Endpoint = format!("unix://{}/public/api.sock", directory.display()).parse()?;
+    let started = Instant::now();
+    while !views.is_closed() {
+        // The agent may not listen yet, or may have no identity for the workload yet.
+        let _ = Box::pin(follow_stream(&endpoint, &views)).await;
+        // Backs off, so that thousands of waiting workloads do not slow their agents down.
+        let pause = started.elapsed() / 10;
+        tokio::time::sleep(pause.clamp(Duration::from_millis(50), Duration::from_secs(2))).await;
     }
+    Ok(())
 }
 
 async fn follow_stream(endpoint: &Endpoint, views: &watch::Sender<AgentView>) -> Result<()> {
@@ -82,6 +95,8 @@ async fn follow_stream(endpoint: &Endpoint, views: &watch::Sender<AgentView>) ->
             view.svids = identities.len();
             let ids = identities.iter().map(|one| one.spiffe_id.to_string());
             view.identities = ids.collect();
+            let authorities = identities.iter().flat_map(|one| &one.bundle);
+            view.x509_authorities = authorities.cloned().collect();
         });
     }
 }

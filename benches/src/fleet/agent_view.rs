@@ -11,12 +11,13 @@ pub struct AgentView {
     pub svids: usize,
     /// SPIFFE IDs that a workload can use. Embedded agents have no workloads, and leave it empty.
     pub identities: BTreeSet<String>,
+    /// Identifies the X.509 authorities in the bundle. Polling agents leave it empty.
+    pub x509_authorities: BTreeSet<Vec<u8>>,
     pub is_denied: bool,
-    /// IDs of the authorities in the bundle, and the announced pin. Only embedded agents set this and the next four.
+    /// IDs of the authorities in the bundle, and the announced pin. Only embedded agents set this and the following fields.
     pub trusted_keys: Vec<String>,
     /// IDs of the X.509 authorities that the SVIDs chain to.
     pub anchors: BTreeSet<String>,
-    pub statement_spread: std::time::Duration,
     /// Calls that were repeated on another server, of which one is then cancelled.
     pub hedged_calls: u64,
     /// SVIDs whose request failed or timed out.

@@ -1,20 +1,23 @@
-//! A cluster with a growing fleet of agents: embedded ones for Mintmark, and polling ones for SPIRE.
+//! A cluster with a growing fleet of agents: embedded ones or processes for Mintmark, and polling ones for SPIRE.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_runtime::network::Address;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
-use super::agent_process::AgentProcess;
+use super::agent_process::{AgentProcess, workload_selector};
 use super::agent_view::{AgentHandle, AgentView};
 use super::embedded_agent::EmbeddedAgent;
 use super::latencies::{Latencies, SharedLatencies};
 use super::open_loop::open_loop;
 use super::polling_agent::{POLL_INTERVAL, PollingAgent};
+use super::process_pool::ProcessPool;
 use super::settings::Settings;
 use super::usage::{Sample, Usage};
 use crate::TRUST_DOMAIN;
@@ -31,6 +34,8 @@ pub const ALL_NODES: &str = "spiffe://example.org/all-nodes";
 pub struct Fleet {
     /// Started on first use.
     pub agent_process: Option<AgentProcess>,
+    /// Created on first use, with `--agent-processes`.
+    pub processes: Option<Arc<ProcessPool>>,
     pub cluster: Cluster,
     pub settings: Settings,
     pub agents: Vec<AgentHandle>,
@@ -45,6 +50,7 @@ impl Fleet {
     pub async fn new(cluster: Cluster, settings: &Settings) -> Self {
         Self {
             agent_process: None,
+            processes: None,
             empty_resident_mib: Sample::take(&cluster).await.resident_mib(),
             cluster,
             settings: settings.clone(),
@@ -79,8 +85,7 @@ impl Fleet {
     }
 
     async fn enrol_on(&mut self, runtime: Handle, count: usize) -> Result<(Latencies, Usage)> {
-        let nodes = self.register(count).await?;
-        let agents = self.prepare(nodes).await?;
+        let agents = self.prepare(count).await?;
         self.agents.extend(agents.iter().map(|one| one.0.clone()));
         let start = Sample::take(&self.cluster).await;
         let rate = self.settings.enrol_rate.unwrap_or(f64::INFINITY);
@@ -98,11 +103,11 @@ impl Fleet {
         self.nodes_named += count;
         let nodes = stream::iter(first..first + count).map(|number| self.credential(number));
         let nodes: Vec<(String, Evidence)> = nodes.buffered(64).try_collect().await?;
-        let mut entries = Vec::new();
+        let (mut entries, selector) = (Vec::new(), workload_selector());
         for (number, (agent_id, _)) in (first..).zip(&nodes) {
             entries.extend((0..OWN_ENTRIES).map(|service| {
                 let id = format!("spiffe://{TRUST_DOMAIN}/node-{number}/service-{service}");
-                entry(&id, agent_id, &format!("unix:uid:{}", 70_000 + service))
+                entry(&id, agent_id, &selector)
             }));
         }
         self.cluster.admin().create_entries(&entries).await?;
@@ -124,31 +129,43 @@ impl Fleet {
         Ok((node.agent_id.clone(), Evidence::Certificate(Box::new(node))))
     }
 
-    /// Returns the agents as futures that have not started yet.
-    async fn prepare(
-        &self,
-        nodes: Vec<(String, Evidence)>,
+    /// Registers nodes, and returns their agents as futures that have not started yet.
+    pub async fn prepare(
+        &mut self,
+        count: usize,
     ) -> Result<Vec<(AgentHandle, BoxFuture<'static, ()>)>> {
+        if self.settings.agent_processes && !self.cluster.is_spire() {
+            let pool = self
+                .processes
+                .take()
+                .map_or_else(|| ProcessPool::new(&self.cluster.binary), Ok)?;
+            self.processes.insert(pool).check_capacity(count)?;
+        }
+        let nodes = self.register(count).await?;
         let admin = self.cluster.admin();
         let bundles = admin.bundles().await?;
-        let pin = match self.cluster.is_spire() {
-            true => None,
-            false => {
-                let pin = admin.status().await?.trust_domain_key_pin;
-                Some(pin.try_into().map_err(|_| anyhow!("malformed pin"))?)
-            }
+        let pin: Option<TrustDomainKeyPin> = if self.cluster.is_spire() {
+            None
+        } else {
+            let pin = admin.status().await?.trust_domain_key_pin;
+            Some(pin.try_into().map_err(|_| anyhow!("malformed pin"))?)
         };
         let mut servers = Vec::new();
         for server in &self.cluster.servers {
             servers.push(Address::parse(&server.endpoints.api)?);
         }
         let prepare = |(id, evidence): (String, Evidence)| {
-            let network = match self.settings.one_address {
-                true => NodeNetwork::with_shared_address(),
-                false => NodeNetwork::with_own_address(),
+            let network = if self.settings.one_address {
+                NodeNetwork::with_shared_address()
+            } else {
+                NodeNetwork::with_own_address()
             };
             let (views, view) = watch::channel(AgentView::default());
-            let agent = if let Some(pin) = pin {
+            let agent = if let (Some(pool), Some(pin)) = (&self.processes, pin) {
+                let servers = Vec::from_iter(servers.iter().map(Address::to_string));
+                let agent = pool.prepare(&servers, &pin, &evidence, views.clone())?;
+                async move { record_failure(agent.await, &views) }.boxed()
+            } else if let Some(pin) = pin {
                 let agent = EmbeddedAgent {
                     network,
                     servers: servers.clone(),
@@ -168,9 +185,9 @@ impl Fleet {
                 };
                 async move { record_failure(agent.run(&views).await, &views) }.boxed()
             };
-            (AgentHandle { id, view }, agent)
+            Ok((AgentHandle { id, view }, agent))
         };
-        Ok(nodes.into_iter().map(prepare).collect())
+        nodes.into_iter().map(prepare).collect()
     }
 
     /// An agent that shows which identities its workload has.
@@ -192,6 +209,13 @@ impl Fleet {
         let wait = move |agent: AgentHandle| async move { agent.wait_until(condition).await };
         let patience = self.settings.patience();
         open_loop(self.agents.clone(), f64::INFINITY, patience, wait).await
+    }
+
+    /// Waits until the work that enrolments defer has ended, and returns the usage during that time.
+    pub async fn warm_up(&self) -> Usage {
+        let start = Sample::take(&self.cluster).await;
+        tokio::time::sleep(self.settings.warm_up(self.agents.len())).await;
+        start.until_now(&self.cluster).await
     }
 
     /// Waits until the servers have committed nothing for a while, but at most half a minute.

@@ -69,11 +69,13 @@ impl EmbeddedAgent {
             view.send_modify(|view| {
                 view.entries = state.entries.len();
                 view.svids = state.svids.len();
+                if let Some(bundle) = state.trust_bundle() {
+                    view.x509_authorities = bundle.x509.iter().map(|one| one.id().into()).collect();
+                }
                 view.is_denied = state.denial.is_some();
                 view.trusted_keys = trusted_keys(&state);
                 let svids = state.svids.values().take(TRACKED_SVIDS_MAX);
                 view.anchors = svids.map(|svid| svid.anchor_id.clone()).collect();
-                view.statement_spread = state.statement_spread;
                 view.hedged_calls = agent.metrics().hedged_calls.get();
                 view.failed_svids = agent.metrics().issue_failures.get();
             });

@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::settings::Scenario;
+use super::summary::median;
 
 const PANEL_WIDTH: f64 = 360.0;
 const HEIGHT: f64 = 280.0;
@@ -93,7 +94,15 @@ fn points(sweep: &Sweep, rows: &[Value], target: &str, y: &str) -> Points {
     let mut points: Points = rows.filter_map(point).collect();
     points.retain(|(x, _)| *x > 0.0 || !sweep.is_logarithmic);
     points.sort_by(|a, b| a.0.total_cmp(&b.0));
-    points
+    let rounds = points.chunk_by(|a, b| a.0 == b.0);
+    rounds
+        .map(|same| {
+            (
+                same[0].0,
+                median(&Vec::from_iter(same.iter().map(|one| one.1))),
+            )
+        })
+        .collect()
 }
 
 fn render(sweep: &Sweep, rows: &[Value], targets: &[&str]) -> Option<String> {

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::latencies::Latencies;
 use super::settings::Scenario;
+use super::summary::Summary;
 use super::usage::Usage;
 
 /// One measurement: named figures, and the errors that occurred during it.
@@ -97,7 +98,9 @@ impl Row {
 #[derive(Debug)]
 pub struct Report {
     /// The name of the servers that are being measured.
-    pub target: String,
+    target: String,
+    round: u8,
+    summary: Summary,
     json: Option<PathBuf>,
     rows: Vec<Value>,
     /// Scenarios that were aborted, or whose check failed.
@@ -109,14 +112,27 @@ impl Report {
         println!("| Target | Scenario | Figures |\n|--|--|--|");
         Self {
             target: String::new(),
+            round: 0,
+            summary: Summary::default(),
             json,
             rows: Vec::new(),
             failures: 0,
         }
     }
 
+    pub fn start_run(&mut self, target: &str, round: u8) {
+        (self.target, self.round) = (target.to_owned(), round);
+        self.summary.start_run(target);
+    }
+
+    pub fn print_summary(&self, targets: &[&str]) {
+        let table = self.summary.to_markdown(targets);
+        print!("\nMedians and ranges of {} rounds:\n\n{table}", self.round);
+    }
+
     pub fn add(&mut self, row: Row) {
         let scenario = row.scenario.name();
+        self.summary.add(&scenario, &row.figures);
         let figures = row.figures.iter();
         let figures = figures.map(|(name, value)| format!("{name}={value}"));
         let errors = row.errors.iter();
@@ -130,6 +146,7 @@ impl Report {
         let figures: BTreeMap<String, f64> = row.figures.into_iter().collect();
         self.rows.push(json!({
             "target": self.target,
+            "round": self.round,
             "scenario": scenario,
             "figures": figures,
             "errors": row.errors,

@@ -10,8 +10,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::agents::Fleet;
 use super::report::{Report, Row};
 use super::scenario::{
-    ban, compromise, console, delay, growth, idle, large_agent, leader_failure, new_entry,
-    overload, reconnect, renewal, rotation, scale_out, shared_entries, soak, window,
+    ban, compromise, console, counts, delay, growth, idle, large_agent, leader_failure, new_entry,
+    overload, reconnect, renewal, rotation, scale_out, shared_entries, soak, throughput, window,
 };
 use super::settings::{Scenario, Settings};
 use crate::cluster::Cluster;
@@ -35,6 +35,8 @@ pub fn run(binary: &Path, settings: &Settings, limit: Duration, report: &mut Rep
             Scenario::LargeAgent => large_agent::run(binary, settings, report).boxed_local(),
             Scenario::Compromise => compromise::run(binary, settings, report).boxed_local(),
             Scenario::Console => console::run(binary, settings, report).boxed_local(),
+            Scenario::Counts => counts::run(binary, settings, report).boxed_local(),
+            Scenario::Throughput => throughput::run(binary, settings, report).boxed_local(),
             Scenario::Delay => delay::run(binary, settings, report).boxed_local(),
             Scenario::Overload => overload::run(binary, settings, report).boxed_local(),
             Scenario::ScaleOut => scale_out::run(binary, settings, report).boxed_local(),
@@ -82,6 +84,11 @@ async fn on_shared_fleet(binary: &Path, settings: &Settings, report: &mut Report
             let row = Row::new(Scenario::Enrol).count("agents", size);
             let row = row.latencies("enrol", &latencies).usage(&usage);
             let row = row.per_agent(&usage, more);
+            let warm_up = fleet.warm_up().await;
+            let row = row.with("warm_up_seconds", warm_up.seconds()).with(
+                "warm_up_cpu_ms_per_agent",
+                warm_up.cpu_seconds() * 1e3 / more as f64,
+            );
             let generator = process::resident_mib(std::process::id());
             report.add(row.with("generator_rss_mib", generator));
             ensure!(latencies.successes() > 0, "no agent has enrolled");
@@ -106,5 +113,8 @@ async fn on_shared_fleet(binary: &Path, settings: &Settings, report: &mut Report
         let outcome = running.await;
         report.conclude(scenario, outcome);
     }
-    Ok(())
+    fleet
+        .processes
+        .as_ref()
+        .map_or(Ok(()), |pool| pool.check_running())
 }

@@ -3,6 +3,7 @@
 pub mod ban;
 pub mod compromise;
 pub mod console;
+pub mod counts;
 pub mod delay;
 pub mod growth;
 pub mod idle;
@@ -16,4 +17,5 @@ pub mod rotation;
 pub mod scale_out;
 pub mod shared_entries;
 pub mod soak;
+pub mod throughput;
 pub mod window;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -32,6 +33,8 @@ pub enum Scenario {
     Console,
     /// Issuance, CA rotation and joining with delay and loss between three servers
     Delay,
+    /// X.509-SVIDs per server CPU-second and per second, for each of --loads
+    Throughput,
     /// Goodput at a multiple of the peak throughput
     Overload,
     /// CPU of each server for the same load with and without non-voting servers
@@ -40,6 +43,8 @@ pub enum Scenario {
     Soak,
     /// Check that work counters grow no faster than the load, and stand still when idle
     Growth,
+    /// Check a server's handshakes, signatures, commits, syncs and allocations per operation; needs root and a debug build
+    Counts,
     /// Disk, memory, start-up, backup and join costs after two and ten windows of an archived audit log
     Window,
 }
@@ -57,7 +62,16 @@ impl Scenario {
     pub fn supports_spire(self) -> bool {
         matches!(
             self,
-            Self::Enrol | Self::Idle | Self::NewEntry | Self::SharedEntries
+            Self::Enrol | Self::Idle | Self::NewEntry | Self::SharedEntries | Self::Throughput
+        )
+    }
+
+    /// Whether the scenario reads the agents' internal state, which a process does not expose.
+    fn needs_embedded_agents(self) -> bool {
+        use Scenario::{Ban, Compromise, Growth, Renewal, SharedEntries, Soak};
+        matches!(
+            self,
+            Ban | Compromise | Growth | Renewal | SharedEntries | Soak
         )
     }
 
@@ -77,6 +91,15 @@ pub struct Settings {
     /// Voting servers. delay and scale-out always have three, and SPIRE one
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     pub servers: u8,
+    /// Run each agent as a process of the binary under test, instead of embedding this build's agent
+    #[arg(long)]
+    pub agent_processes: bool,
+    /// Wait between enrolment and the next measurement [default: 8 s, plus 0.18 s for each of the first 1,000 agents]
+    #[arg(long)]
+    pub warm_up_seconds: Option<u64>,
+    /// Loads of throughput, as concurrent callers x SVIDs in each request
+    #[arg(long, value_delimiter = ',', value_parser = parse_load, default_value = "1x1,8x1,64x1,8x50")]
+    pub loads: Vec<(usize, usize)>,
     /// Duration of each measurement
     #[arg(long, default_value_t = 10)]
     pub seconds: u64,
@@ -145,7 +168,29 @@ pub struct Settings {
     pub window_rate: f64,
 }
 
+fn parse_load(text: &str) -> Result<(usize, usize)> {
+    let (callers, batch) = text.split_once('x').context("expected CALLERSxBATCH")?;
+    Ok((callers.parse()?, batch.parse()?))
+}
+
 impl Settings {
+    pub fn validate(&self) -> Result<()> {
+        for scenario in &self.scenarios {
+            ensure!(
+                !(self.agent_processes && scenario.needs_embedded_agents()),
+                "{} needs embedded agents: omit --agent-processes",
+                scenario.name()
+            );
+        }
+        Ok(())
+    }
+
+    /// The default outlasts the inclusion proofs that new agents spread out. It is the same for all targets.
+    pub fn warm_up(&self, agents: usize) -> Duration {
+        let default = Duration::from_millis(8_000 + 180 * agents.min(1_000) as u64);
+        self.warm_up_seconds.map_or(default, Duration::from_secs)
+    }
+
     pub fn has(&self, scenario: Scenario) -> bool {
         self.scenarios.contains(&scenario)
     }

@@ -1,6 +1,8 @@
-//! The pass criteria of the `growth` and `soak` scenarios. A figure that is missing fails.
+//! The pass criteria of the `counts`, `growth` and `soak` scenarios. A figure that is missing fails.
 
 use anyhow::{Context as _, Result, ensure};
+
+use super::summary::median;
 
 /// How much more than proportional work is accepted. Batching and message sizes vary between runs.
 const GROWTH_SLACK: f64 = 1.5;
@@ -44,10 +46,14 @@ pub fn check_flat(series: &[Option<f64>], tolerance: Tolerance) -> Result<()> {
     Ok(())
 }
 
-fn median(values: &[f64]) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted[sorted.len() / 2]
+/// Also fails if a count has fallen, so that the baseline keeps each gain and a probe cannot die unnoticed.
+pub fn check_count(count: f64, baseline: Option<[f64; 2]>) -> Result<()> {
+    let [low, high] = baseline.with_context(|| format!("is {count:.2}, but has no baseline"))?;
+    ensure!(
+        (low..=high).contains(&count),
+        "is {count:.2}, expected {low} to {high}"
+    );
+    Ok(())
 }
 
 /// Combines named checks into one result that lists every failure.
@@ -86,6 +92,13 @@ mod tests {
         assert!(check_growth(Some(1.0), None, 4.0).is_err());
         assert!(check_growth(Some(0.0), Some(0.0), 4.0).is_err());
         assert!(check_idle(None).is_err());
+    }
+
+    #[test]
+    fn a_count_must_stay_in_its_range() {
+        let passes = |count| check_count(count, Some([2.0, 3.0])).is_ok();
+        assert_eq!([0.0, 2.0, 3.0, 3.1].map(passes), [false, true, true, false]);
+        assert!(check_count(1.0, None).is_err());
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     fleet.enrol_offline(offline).await?;
     let (enrolled, _) = fleet.enrol(settings.agents[0] - offline).await?;
     ensure!(enrolled.failures() == 0, "some agents did not enrol");
-    fleet.settle().await;
+    fleet.warm_up().await;
     let first = fleet.agents.first().context("no agent is online")?;
     let stolen = first.view.borrow().trusted_keys.clone();
     let removed = fleet.cluster.servers.pop().context("there is no server")?;

@@ -19,6 +19,7 @@ pub async fn run(fleet: &mut Fleet, report: &mut Report) -> Result<()> {
     }
     let restarted = Instant::now();
     let mut row = Row::new(Scenario::Reconnect).count("agents", fleet.agents.len());
+    row = row.with("connected_before", expected);
     for (name, share) in [("half", 0.5), ("p99", 0.99), ("all", 1.0)] {
         let back = wait_until_connected(fleet, expected * share, restarted).await;
         let seconds = back.map(|time| time.as_secs_f64());
@@ -26,7 +27,12 @@ pub async fn run(fleet: &mut Fleet, report: &mut Report) -> Result<()> {
     }
     let usage = start.until_now(&fleet.cluster).await;
     let missing = (expected - fleet.connected().await).max(0.0);
-    report.add(row.with("still_missing", missing).usage(&usage));
+    let row = row.with("still_missing", missing).usage(&usage);
+    let connections = usage.increase("api_connections_accepted_total");
+    report.add(row.with(
+        "connections_per_agent",
+        connections.map(|all| all / expected),
+    ));
     for server in &fleet.cluster.servers {
         server.wait_until_issuing().await?;
     }

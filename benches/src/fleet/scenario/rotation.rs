@@ -15,7 +15,8 @@ use crate::fleet::usage::Sample;
 /// Agents with a short-lived SVID, which cause about five ordinary renewals per second.
 const RENEWING_AGENTS: usize = 40;
 const RENEWAL_TTL_SECONDS: u16 = 20;
-/// Agents ignore a longer one.
+/// Agents spread their requests for a statement over this time for each agent, up to the maximum.
+const STATEMENT_SPREAD_PER_AGENT: Duration = Duration::from_millis(30);
 const STATEMENT_SPREAD_MAX: Duration = Duration::from_secs(60);
 
 pub async fn run(fleet: &Fleet, report: &mut Report) -> Result<()> {
@@ -24,30 +25,43 @@ pub async fn run(fleet: &Fleet, report: &mut Report) -> Result<()> {
     let start = Sample::take(&fleet.cluster).await;
     tokio::time::sleep(fleet.settings.span()).await;
     let before = start.until_now(&fleet.cluster).await;
-    let row = Row::new(Scenario::Rotation)
-        .with(
-            "server_cpu_percent_before",
-            before.cpu_seconds() / before.seconds() * 100.0,
-        )
-        .latencies("renewal_before", &fleet.background.take());
+    let row = Row::new(Scenario::Rotation).with(
+        "server_cpu_percent_before",
+        before.cpu_seconds() / before.seconds() * 100.0,
+    );
+    let row = add_renewals(row, "renewal_before", fleet);
     let outcome = measure(fleet, row, report).await;
     fleet.cluster.admin().delete_entries(&ids).await?;
     outcome
+}
+
+/// Only embedded agents reveal when a renewal was due.
+fn add_renewals(row: Row, name: &str, fleet: &Fleet) -> Row {
+    if fleet.settings.agent_processes {
+        return row;
+    }
+    row.latencies(name, &fleet.background.take())
+}
+
+/// Starts a rotation, and returns the servers' forecast of its duration in seconds.
+pub async fn start(fleet: &Fleet) -> Result<Option<f64>> {
+    let request = ReplaceAuthoritiesRequest {
+        kinds: vec![AuthorityKind::X509.into()],
+        keep_old: false,
+        deadline_seconds: 0,
+    };
+    let mut client = fleet.cluster.admin().cluster();
+    let response = client.replace_authorities(request).await?;
+    Ok(response.into_inner().replacement.and_then(|replacement| {
+        Some((replacement.parts.first()?.expected_by_ms - replacement.started_at_ms) as f64 / 1e3)
+    }))
 }
 
 /// Reports the cost in `row`, even if the rotation does not finish.
 pub async fn measure(fleet: &Fleet, row: Row, report: &mut Report) -> Result<()> {
     let admin = fleet.cluster.admin();
     let (cost, started) = (FleetCost::start(fleet).await, Instant::now());
-    let request = ReplaceAuthoritiesRequest {
-        kinds: vec![AuthorityKind::X509.into()],
-        keep_old: false,
-        deadline_seconds: 0,
-    };
-    let response = admin.cluster().replace_authorities(request).await?;
-    let forecast_seconds = response.into_inner().replacement.and_then(|replacement| {
-        Some((replacement.parts.first()?.expected_by_ms - replacement.started_at_ms) as f64 / 1e3)
-    });
+    let forecast_seconds = start(fleet).await?;
     let mut rotation_seconds = None;
     while rotation_seconds.is_none() && started.elapsed() < fleet.settings.patience() {
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -60,11 +74,11 @@ pub async fn measure(fleet: &Fleet, row: Row, report: &mut Report) -> Result<()>
             rotation_seconds = Some(started.elapsed().as_secs_f64());
         }
     }
-    // Delivering the revocation is part of the cost. One authority of each kind remains, and the pin.
+    // Delivering the revocation is part of the cost.
     let mut delivered_seconds = None;
     if rotation_seconds.is_some() {
         let delivered = fleet
-            .wait_for_each(|view| view.trusted_keys.len() <= 3)
+            .wait_for_each(|view| view.x509_authorities.len() == 1)
             .await;
         delivered_seconds = (delivered.failures() == 0).then(|| started.elapsed().as_secs_f64());
     }
@@ -72,8 +86,8 @@ pub async fn measure(fleet: &Fleet, row: Row, report: &mut Report) -> Result<()>
         .count("agents", fleet.agents.len())
         .with("rotation_seconds", rotation_seconds)
         .with("forecast_seconds", forecast_seconds)
-        .with("distrusted_seconds", delivered_seconds)
-        .latencies("renewal", &fleet.background.take());
+        .with("distrusted_seconds", delivered_seconds);
+    let row = add_renewals(row, "renewal", fleet);
     report.add(cost.add_to(row, fleet).await);
     ensure!(rotation_seconds.is_some(), "the rotation did not finish");
     Ok(())
@@ -95,11 +109,8 @@ impl FleetCost {
 
     pub async fn add_to(self, row: Row, fleet: &Fleet) -> Row {
         // Each agent still fetches the statement for the last bundle.
-        let spreads = fleet
-            .agents
-            .iter()
-            .map(|one| one.view.borrow().statement_spread);
-        let spread = spreads.fold(Duration::from_secs(2), Duration::max);
+        let spread =
+            Duration::from_secs(2) + STATEMENT_SPREAD_PER_AGENT * fleet.agents.len() as u32;
         tokio::time::sleep(spread.min(STATEMENT_SPREAD_MAX)).await;
         let usage = self.start.until_now(&fleet.cluster).await;
         let (before, after) = (self.hedged_and_failed, hedged_and_failed(fleet));
@@ -110,12 +121,13 @@ impl FleetCost {
             ("calls_rejected", "rejected_requests_total"),
             ("handshakes_failed", "api_handshakes_failed_total"),
         ];
+        let if_embedded = |count: u64| (!fleet.settings.agent_processes).then_some(count as f64);
         let add = |row: Row, (name, counter): (&str, &str)| row.with(name, usage.events(counter));
         counters
             .into_iter()
             .fold(row, add)
-            .with("calls_hedged", (after.0 - before.0) as f64)
-            .with("svids_failed", (after.1 - before.1) as f64)
+            .with("calls_hedged", if_embedded(after.0 - before.0))
+            .with("svids_failed", if_embedded(after.1 - before.1))
             .usage(&usage)
             .per_agent(&usage, fleet.agents.len())
     }

@@ -20,6 +20,7 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     create_alias(cluster.admin()).await?;
     let mut fleet = Fleet::new(cluster, settings).await;
     fleet.enrol(settings.agents[0]).await?;
+    fleet.warm_up().await;
     let (mut existing, mut prefetched) = (0, None);
     for &count in &settings.shared_entries {
         let start = Sample::take(&fleet.cluster).await;

@@ -1,0 +1,159 @@
+//! A fleet of processes of the binary under test, so that each release is measured with its own agents.
+//!
+//! Real nodes have their own disks and cores. These agents therefore store their files in memory, and run at a lower priority
+//! than the servers.
+
+use std::fs::File;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context as _, Result, ensure};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tempfile::TempDir;
+use tokio::sync::watch;
+
+use super::agent_process::{agent_config, follow_workload};
+use super::agent_view::AgentView;
+use crate::agent_session::Evidence;
+use crate::process;
+
+/// Of a release build, including the kernel's share and the agent's connection on a server.
+const MIB_PER_AGENT: f64 = 4.0;
+/// An idle agent has three to five threads, and starts more to write files.
+const THREADS_PER_AGENT: usize = 12;
+
+pub struct ProcessPool {
+    binary: PathBuf,
+    children: Mutex<Vec<Child>>,
+    directory: TempDir,
+    /// Holds the preloaded library, because `/dev/shm` may be mounted with `noexec`.
+    build: TempDir,
+}
+
+impl ProcessPool {
+    pub fn new(binary: &Path) -> Result<Arc<Self>> {
+        let directory = tempfile::tempdir_in("/dev/shm")?;
+        let build = tempfile::tempdir()?;
+        std::fs::write(build.path().join("relro.c"), include_str!("share_relro.c"))?;
+        let mut compiler = Command::new("cc");
+        compiler.args("-shared -fPIC -Wall -Wextra -o relro.so relro.c".split(' '));
+        let status = compiler
+            .current_dir(&build)
+            .status()
+            .context("cannot run cc")?;
+        ensure!(status.success(), "cannot compile share_relro.c");
+        let pool = Self {
+            binary: binary.canonicalize()?,
+            children: Mutex::default(),
+            directory,
+            build,
+        };
+        // Otherwise a broken launcher would appear only as a timeout of every agent.
+        let trial = pool.command().arg("--version").output()?;
+        ensure!(trial.status.success(), "cannot start agents: {trial:?}");
+        Ok(Arc::new(pool))
+    }
+
+    /// Fails with the remedy if `count` more agents would exhaust the machine.
+    pub fn check_capacity(&self, count: usize) -> Result<()> {
+        let fitting = (process::available_mib() / MIB_PER_AGENT) as usize;
+        ensure!(
+            count <= fitting,
+            "the available memory holds only {fitting} more agents: lower --agents"
+        );
+        let threads = (self.children.lock().unwrap().len() + count) * THREADS_PER_AGENT;
+        let limit = std::fs::read_to_string("/proc/sys/kernel/pid_max")?;
+        ensure!(
+            threads <= limit.trim().parse()?,
+            "too few process IDs: run `sysctl kernel.pid_max={threads}`"
+        );
+        Ok(())
+    }
+
+    /// Writes an agent's files. The returned future starts the agent, and acts as its workload.
+    pub fn prepare(
+        self: &Arc<Self>,
+        servers: &[String],
+        pin: &[u8],
+        evidence: &Evidence,
+        views: watch::Sender<AgentView>,
+    ) -> Result<BoxFuture<'static, Result<()>>> {
+        let directory = tempfile::tempdir_in(&self.directory)?.keep();
+        let config = agent_config(&directory, servers, pin) + &install(evidence, &directory)?;
+        // Otherwise every agent would hash the generator's executable.
+        std::fs::write(
+            directory.join("config.toml"),
+            config + "\nworkload.discover_path = false\n",
+        )?;
+        // Tasks outlive the fleet, but the processes must end before the servers do.
+        let pool = Arc::downgrade(self);
+        let running = async move {
+            pool.upgrade()
+                .context("the fleet has ended")?
+                .spawn(&directory)?;
+            follow_workload(directory, views).await
+        };
+        Ok(running.boxed())
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new("nice");
+        command
+            .args("-n 10 choom -n 1000 -- setarch --addr-no-randomize env".split(' '))
+            .arg(format!(
+                "LD_PRELOAD={}/relro.so",
+                self.build.path().display()
+            ))
+            .arg(&self.binary)
+            .env("SHARED_RELRO", self.directory.path().join("relro"))
+            .stdin(Stdio::null());
+        command
+    }
+
+    fn spawn(&self, directory: &Path) -> Result<()> {
+        let log = File::create(directory.join("output.log"))?;
+        let mut command = self.command();
+        command
+            .args(["agent", "run", "--config"])
+            .arg(directory.join("config.toml"));
+        let child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
+        self.children.lock().unwrap().push(child);
+        Ok(())
+    }
+
+    /// Fails if an agent has exited, which invalidates the measurements.
+    pub fn check_running(&self) -> Result<()> {
+        for child in self.children.lock().unwrap().iter_mut() {
+            if let Some(status) = child.try_wait()? {
+                anyhow::bail!("an agent has ended with {status}");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for ProcessPool {
+    fn drop(&mut self) {
+        let children = self.children.get_mut().unwrap();
+        children.iter_mut().for_each(|child| drop(child.kill()));
+        children.iter_mut().for_each(|child| drop(child.wait()));
+    }
+}
+
+/// Stores the evidence, and returns the configuration keys for it.
+fn install(evidence: &Evidence, directory: &Path) -> Result<String> {
+    let node = match evidence {
+        Evidence::JoinToken(token) => return Ok(format!("join_token = {token:?}")),
+        Evidence::Certificate(node) => node,
+    };
+    let (certificate, key) = (directory.join("node.pem"), directory.join("node.key"));
+    std::fs::write(&certificate, node.certificate.pem())?;
+    std::fs::write(&key, node.key.serialize_pem())?;
+    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
+    Ok(format!(
+        "attestation.x509pop = {{ certificate_path = {certificate:?}, private_key_path = {key:?} }}"
+    ))
+}
