@@ -138,7 +138,8 @@ async fn a_folder_is_made_again_with_the_mode_that_it_had() {
         .await
         .unwrap();
     std::fs::remove_dir_all(&agent).unwrap();
-    private.keep_reachable().await;
+    let rebound = private.start_check().await;
+    private.finish_check(rebound);
     assert_eq!(mode_of(&agent), 0o755);
     drop(public);
 }
