@@ -246,8 +246,8 @@ fn spawn_grpc(
 
 /// Average request memory allowed per stream. Most requests are empty, but Envoy's node metadata takes tens of KiB.
 const STREAM_BYTES: usize = 32 * 1024;
-/// Maximum in-flight request bytes per connection. This is enough for all of its streams plus one maximum-size message.
-const CONNECTION_BYTES: usize = 8 * 1024 * 1024;
+/// Maximum bytes of requests and unread responses per connection.
+const CONNECTION_BYTES: usize = mintmark_proto::size_limits::RESPONSE_BYTES_MAX;
 /// Clients are local, so a small flow-control window suffices.
 const WINDOW: u32 = 64 * 1024;
 

@@ -41,10 +41,12 @@ macro_rules! define_client {
         impl<T> $client<T> {
             pub fn new(transport: T) -> Self {
                 Self(tonic::client::Grpc::new(transport))
+                    .max_decoding_message_size(crate::size_limits::RESPONSE_BYTES_MAX)
             }
 
             pub fn with_origin(transport: T, origin: tonic::codegen::http::Uri) -> Self {
                 Self(tonic::client::Grpc::with_origin(transport, origin))
+                    .max_decoding_message_size(crate::size_limits::RESPONSE_BYTES_MAX)
             }
 
             pub fn with_interceptor<F: tonic::service::Interceptor>(
@@ -55,7 +57,7 @@ macro_rules! define_client {
                 $client::new(intercepted)
             }
 
-            /// Limits the size of a response message. The default is 4 MiB.
+            /// Limits the size of a response message. The default fits every unary response of a server.
             #[must_use]
             pub fn max_decoding_message_size(self, limit: usize) -> Self {
                 Self(self.0.max_decoding_message_size(limit))

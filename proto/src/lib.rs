@@ -20,6 +20,7 @@ pub mod key_binding;
 mod redacted;
 #[cfg(feature = "services")]
 mod server;
+pub mod size_limits;
 #[cfg(feature = "services")]
 pub mod statement;
 #[cfg(feature = "services")]

@@ -20,13 +20,12 @@ use crate::code::Code;
 use crate::mintmark::agent::v1::{
     GetStatementRequest, GetStatementResponse, Statement, agent_client::AgentClient,
 };
+use crate::size_limits::STATEMENT_BYTES_MAX;
 
 /// The agent's error code for a missing trust anchor.
 pub const NO_TRUST_ANCHOR: Code = Code::new(2022);
 /// The agent's error code for a statement that did not verify.
 pub const STATEMENT_REFUSED: Code = Code::new(2023);
-/// Maximum statement size, with ample room for a bundle.
-const RESPONSE_MAX: usize = 1 << 20;
 
 /// The reason for rejecting a statement.
 #[derive(Debug, thiserror::Error)]
@@ -158,7 +157,7 @@ pub async fn fetch_signed_statement(
     pin: Option<TrustDomainKeyPin>,
     min_epoch_and_sequence: (u64, u64),
 ) -> Result<(VerifiedStatement, GetStatementResponse), StatementError> {
-    let mut client = AgentClient::new(channel).max_decoding_message_size(RESPONSE_MAX);
+    let mut client = AgentClient::new(channel).max_decoding_message_size(STATEMENT_BYTES_MAX);
     let nonce = request.nonce.clone();
     let response = client.get_statement(request).await?.into_inner();
     let verified =

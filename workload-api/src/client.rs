@@ -42,6 +42,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 const HINT_MAX: usize = 1_024;
 /// Maximum message size, enough for a thousand ML-DSA SVIDs with their bundles during a CA rotation.
 const MESSAGE_MAX: usize = 48 * 1024 * 1024;
+const _: () = assert!(mintmark_proto::size_limits::RESPONSE_BYTES_MAX <= MESSAGE_MAX);
 
 /// An interceptor that sets `workload.spiffe.io: true` on every request (Workload Endpoint, section 3).
 #[derive(Debug, Clone, Copy)]

@@ -29,5 +29,5 @@ pub use issuance::admission::Admission;
 pub use request::{RequestGuard, check_accepted};
 pub use services::agent::pruning::prune_terminated_agents;
 pub use services::cluster::status::StatusReader;
-pub use services::routes::{API_REQUEST_BYTES_MAX, build_routes};
+pub use services::routes::build_routes;
 pub use services::sign_in::SignInSettings;

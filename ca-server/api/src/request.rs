@@ -6,6 +6,7 @@
 
 pub mod admin_socket_uses;
 pub mod approval;
+mod bundle_size;
 pub mod caller;
 mod consistency;
 pub mod denials;

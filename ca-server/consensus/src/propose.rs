@@ -39,6 +39,10 @@ use super::waiters::{CommandWaiter, CommandWaiters, LocallyApplied};
 const QUEUE_MAX: usize = 1024;
 /// Maximum command size. The largest commands, intent batches, use about a tenth of this.
 pub const COMMAND_LEN_MAX: usize = 1024 * 1024;
+const _: () = assert!(
+    mintmark_proto::size_limits::BUNDLE_BYTES_MAX + mintmark_state::ACTION_BYTES_MAX
+        < COMMAND_LEN_MAX
+);
 /// Delay before retrying a proposal. A leader change is detected without waiting for this delay.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Version of the commands that this server writes.

@@ -19,12 +19,13 @@ use mintmark_identity::pem;
 use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, tls_client_config};
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::size_limits::BUNDLE_BYTES_MAX;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::web::{Retries, WebClient, WebError};
 use mintmark_runtime::tls::system_roots::load_system_roots;
-use mintmark_state::{FEDERATED_BUNDLE_BYTES_MAX, limit_skipped_keys};
+use mintmark_state::limit_skipped_keys;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
@@ -207,7 +208,7 @@ impl BundleFetcher {
         let web = WebClient {
             host: self.host.clone(),
             timeout: TIMEOUT,
-            response_bytes_max: FEDERATED_BUNDLE_BYTES_MAX,
+            response_bytes_max: BUNDLE_BYTES_MAX,
         };
         let request = web.get_request(&address)?.public_only(!allows_private);
         let request = match trust {

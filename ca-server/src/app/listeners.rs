@@ -8,14 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use ca_server_api::API_REQUEST_BYTES_MAX;
 use ca_server_api::metrics::Metrics;
 use mintmark_access::own_svid::OwnSvid;
 use mintmark_consensus::Consensus;
 use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, ClientAuth, server_config};
+use mintmark_proto::size_limits::{
+    CREDENTIAL_REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, STATEMENT_METHODS,
+    STATEMENT_REQUEST_BYTES_MAX,
+};
 use mintmark_runtime::drain::DrainWatch;
-use mintmark_runtime::grpc::{ClosePolicy, ConnectionLimits, GrpcLimits, GrpcServer};
+use mintmark_runtime::grpc::{
+    AnonymousClientLimits, ClosePolicy, ConnectionLimits, GrpcLimits, GrpcServer,
+};
 use mintmark_runtime::hardening::{open_files_max, tcp_connections_within};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::{HttpServer, probe_router};
@@ -40,8 +45,10 @@ const STREAMS_MAX: u32 = 256;
 /// Flow-control window size. Large enough to transfer a full batch in a few round trips, without reserving 1 MiB for
 /// each of thousands of agents.
 const HTTP2_WINDOW_BYTES: u32 = 256 * 1024;
-/// Request bytes in flight per connection: several maximum-size requests.
-const REQUEST_BYTES_MAX: usize = 8 * API_REQUEST_BYTES_MAX;
+/// Bytes in flight per connection: the largest response, and several of the largest requests.
+const CONNECTION_BYTES_MAX: usize = 2 * RESPONSE_BYTES_MAX;
+/// The same without a certificate: a statement in each direction.
+const ANONYMOUS_CONNECTION_BYTES_MAX: usize = 2 * STATEMENT_REQUEST_BYTES_MAX;
 
 pub struct Listeners {
     api: Box<dyn Listener>,
@@ -194,17 +201,7 @@ impl ClientListeners {
             bundle_endpoint,
             drain,
         } = serve_options;
-        let limits = GrpcLimits {
-            max_concurrent_streams: STREAMS_MAX,
-            flow_control_window_bytes: HTTP2_WINDOW_BYTES,
-            keep_alive_interval: KEEP_ALIVE_INTERVAL,
-            connections: ConnectionLimits {
-                max_connection_age: Some(CONNECTION_AGE),
-                max_request_bytes_per_connection: REQUEST_BYTES_MAX,
-                ..connection_limits(&self.limits)
-            },
-            ..GrpcLimits::default()
-        };
+        let limits = api_limits(&self.limits);
         if let Some(reachable) = self.admin.watch_socket_file() {
             let readiness = readiness.clone();
             tasks.spawn(
@@ -244,6 +241,29 @@ impl ClientListeners {
                     .await;
             });
         }
+    }
+}
+
+fn api_limits(configured: &ListenerLimits) -> GrpcLimits {
+    let large_methods = STATEMENT_METHODS
+        .iter()
+        .map(|path| (*path, STATEMENT_REQUEST_BYTES_MAX));
+    GrpcLimits {
+        max_concurrent_streams: STREAMS_MAX,
+        flow_control_window_bytes: HTTP2_WINDOW_BYTES,
+        keep_alive_interval: KEEP_ALIVE_INTERVAL,
+        connections: ConnectionLimits {
+            max_connection_age: Some(CONNECTION_AGE),
+            max_request_bytes_per_connection: CONNECTION_BYTES_MAX,
+            max_bytes_per_anonymous_connection: ANONYMOUS_CONNECTION_BYTES_MAX,
+            ..connection_limits(configured)
+        },
+        anonymous_clients: AnonymousClientLimits {
+            max_message_size: CREDENTIAL_REQUEST_BYTES_MAX,
+            large_methods: large_methods.collect(),
+            ..AnonymousClientLimits::default()
+        },
+        ..GrpcLimits::default()
     }
 }
 

@@ -22,6 +22,7 @@ use mintmark_proto::mintmark::raft::v1::{
     CommandResult, PutFederation, RecordBundleFetch, Refusal, RemoveFederation,
 };
 use mintmark_proto::mintmark::state::v1::{EndedFederation, FederatedDomain, Snapshot};
+use mintmark_proto::size_limits::{BUNDLE_BYTES_MAX, FEDERATED_BUNDLES_BYTES_MAX};
 use mintmark_records::federation::PROBLEM_MAX;
 pub use mintmark_records::federation::limit_skipped_keys;
 use sha2::{Digest as _, Sha256};
@@ -29,16 +30,14 @@ use sha2::{Digest as _, Sha256};
 use crate::State;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::event::{Event, StatePosition};
-use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
+use crate::core::format::{FORMAT_GUARDS, FORMAT_LARGE_BUNDLES, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::federation::partner_authorities::authority_hashes;
 
 /// Maximum number of federated trust domains.
 pub const FEDERATED_DOMAINS_MAX: usize = 500;
-/// Maximum size of one bundle in bytes, enough for dozens of authorities.
-pub const FEDERATED_BUNDLE_BYTES_MAX: usize = 256 * 1024;
-/// Maximum total size of all bundles, which an agent may receive in a single message.
-const FEDERATED_BUNDLES_MAX: usize = 8 * 1024 * 1024;
+/// Maximum size of one bundle before [`FORMAT_LARGE_BUNDLES`].
+const EARLIER_BUNDLE_BYTES_MAX: usize = 256 * 1024;
 /// Number of most recently ended federations to record.
 const ENDED_FEDERATIONS_MAX: usize = 1_000;
 /// Maximum length of `managed_by`.
@@ -243,9 +242,13 @@ impl FederatedDomains {
     }
 
     /// Checks the limits on the size of one bundle and of all bundles.
-    fn check_bundle_size(&self, domain: &TrustDomain, size: usize) -> Decision<()> {
-        if size > FEDERATED_BUNDLE_BYTES_MAX {
-            let most = FEDERATED_BUNDLE_BYTES_MAX;
+    fn check_bundle_size(&self, domain: &TrustDomain, size: usize, format: u32) -> Decision<()> {
+        let most = if format >= FORMAT_LARGE_BUNDLES {
+            BUNDLE_BYTES_MAX
+        } else {
+            EARLIER_BUNDLE_BYTES_MAX
+        };
+        if size > most {
             return Err(CommandRefusal::federated_bundle_too_large(
                 domain, size, most,
             ));
@@ -253,9 +256,9 @@ impl FederatedDomains {
         let others = self.by_name.values();
         let others = others.filter(|other| other.trust_domain != *domain);
         let others: usize = others.map(|other| other.record.bundle.len()).sum();
-        match others.saturating_add(size) > FEDERATED_BUNDLES_MAX {
+        match others.saturating_add(size) > FEDERATED_BUNDLES_BYTES_MAX {
             true => Err(CommandRefusal::federated_bundles_full(
-                FEDERATED_BUNDLES_MAX,
+                FEDERATED_BUNDLES_BYTES_MAX,
             )),
             false => Ok(()),
         }
@@ -286,7 +289,7 @@ impl State {
         let domains = &self.federation;
         domains.check_condition(&domain, body.condition())?;
         domains.check_manager(&domain, &body.managed_by)?;
-        domains.check_bundle_size(&domain, body.bundle.len())?;
+        domains.check_bundle_size(&domain, body.bundle.len(), self.format_version())?;
         let bundle = parse_bundle(&domain, &body.bundle)?;
         let known = domains.by_name.get(&domain).cloned();
         if known.is_none() && domains.by_name.len() >= FEDERATED_DOMAINS_MAX {
@@ -435,7 +438,8 @@ impl State {
                 return Err(overtaken("a newer bundle is already stored"));
             }
             let size = body.bundle.len();
-            self.federation.check_bundle_size(&domain, size)?;
+            self.federation
+                .check_bundle_size(&domain, size, self.format_version())?;
             record.bundle.clone_from(&body.bundle);
             record.bundle_changed_at_ms = context.now.unix_millis();
             next.bundle = Some(bundle);

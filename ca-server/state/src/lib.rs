@@ -103,9 +103,7 @@ pub use exchange::token_exchanges::{
     EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFETIME_MAX,
 };
 pub use federation::partner_authorities::with_authorities_among;
-pub use federation::{
-    FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain, limit_skipped_keys,
-};
+pub use federation::{FEDERATED_DOMAINS_MAX, FederatedTrustDomain, limit_skipped_keys};
 pub use governance::api_keys::{API_KEYS_MAX, api_key_selector, api_key_sign_in_selectors};
 pub use governance::approvals::{
     ACTION_BYTES_MAX, APPROVAL_DELAY_RANGE, APPROVALS_MAX, AUTHENTICATORS_MAX,

@@ -79,6 +79,9 @@ pub const FORMAT_MACHINE_BANS: u32 = 8;
 /// First format in which approvals and the site policy cover nodes that can attest later, and the lifting of bans.
 pub const FORMAT_FUTURE_NODES: u32 = 8;
 
+/// First format in which federations and approval requests accept a bundle as large as the cluster's own can be.
+pub const FORMAT_LARGE_BUNDLES: u32 = 9;
+
 /// Returns the earliest format that supports all the fields set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {
     let format = |one: &Authority| {

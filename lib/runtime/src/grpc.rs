@@ -99,6 +99,8 @@ pub struct AnonymousClientLimits {
     pub max_header_list_size: u32,
     /// Maximum size of a message, in bytes.
     pub max_message_size: usize,
+    /// The paths of the methods that accept larger messages, with the limit of each.
+    pub large_methods: Vec<(&'static str, usize)>,
     /// Timeout for receiving a complete message.
     pub message_timeout: Duration,
     /// Time allowed before the first call.
@@ -113,6 +115,7 @@ impl Default for AnonymousClientLimits {
             max_concurrent_streams: 16,
             max_header_list_size: 8 * 1024,
             max_message_size: 100 * 1024,
+            large_methods: Vec::new(),
             message_timeout: Duration::from_secs(10),
             first_call_timeout: Duration::from_secs(10),
             between_calls_timeout: Duration::from_secs(60),
@@ -473,14 +476,15 @@ impl ListenerContext {
         });
         let open = connection.calls.as_ref().map(OpenCalls::begin);
         let headers = request.headers();
+        let mut messages = connection.messages;
+        for (path, limit) in &self.limits.anonymous_clients.large_methods {
+            if *path == request.uri().path() {
+                messages.max_size = messages.max_size.max(*limit);
+            }
+        }
         let begun = CallDeadlines::from_headers(headers, self.limits.default_deadline).and_then(
             |deadlines| {
-                let call = CallMemoryReservation::begin(
-                    &connection.slot,
-                    headers,
-                    connection.messages,
-                    open,
-                )?;
+                let call = CallMemoryReservation::begin(&connection.slot, headers, messages, open)?;
                 Ok((deadlines, call))
             },
         );

@@ -10,9 +10,11 @@
 //! `unrecorded_agent_svid` readmits the agents.
 
 use mintmark_access::proposer::Proposer;
+use mintmark_identity::bundle::document::DOCUMENT_KEYS_MAX;
 use mintmark_identity::statement::{StatementSignatures, verify_trust_statement};
 use mintmark_proto::mintmark::agent::v1::{GetStatementResponse, Statement};
 use mintmark_proto::mintmark::raft::v1::{AdoptAuthorities, command};
+use mintmark_proto::size_limits::STATEMENT_BYTES_MAX;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_signer::authority::statement::trust_domain_pin;
 use mintmark_state::{FORMAT_RELEASE_0_3, State};
@@ -20,12 +22,8 @@ use prost::Message as _;
 
 use super::RequestGuard;
 
-/// Maximum size of a statement. A typical one lists a few authorities of a few kilobytes each.
-const STATEMENT_MAX: usize = 512 * 1024;
 /// Maximum number of authorities considered per request.
 const AUTHORITIES_MAX: usize = 64;
-/// Maximum size of an accompanying signature or certificate.
-const SIGNATURE_OR_CERTIFICATE_BYTES_MAX: usize = 32 * 1024;
 
 /// The values that a presented statement is verified against.
 struct ClusterIdentity {
@@ -73,16 +71,17 @@ impl ClusterIdentity {
     }
 }
 
+/// Counts a statement's authorities without allocating. An empty one grows over a hundredfold when it is decoded.
+#[derive(prost::Message)]
+struct AuthorityCount {
+    #[prost(message, repeated, tag = "9")]
+    authorities: Vec<()>,
+}
+
 fn has_sane_size(presented_statement: &GetStatementResponse) -> bool {
-    let parts = [
-        &presented_statement.native_signature,
-        &presented_statement.alternative_signature,
-        &presented_statement.trust_domain_key_certificate,
-    ];
-    presented_statement.statement.len() <= STATEMENT_MAX
-        && parts
-            .iter()
-            .all(|part| part.len() <= SIGNATURE_OR_CERTIFICATE_BYTES_MAX)
+    presented_statement.encoded_len() <= STATEMENT_BYTES_MAX
+        && AuthorityCount::decode(presented_statement.statement.as_slice())
+            .is_ok_and(|count| count.authorities.len() <= DOCUMENT_KEYS_MAX)
 }
 
 impl RequestGuard {

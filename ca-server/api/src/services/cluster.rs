@@ -253,6 +253,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             AuthorityKind::Wit => Err(ApiError::invalid("kind", "is WIT, which is not supported"))?,
             kind => kind,
         };
+        self.guard.check_bundle_has_room(&[])?;
         let asked_for = Allowed::PrepareAuthority(approval::PrepareAuthority { kind: kind.into() });
         let proposer = permit.proposer();
         let proposer = self.guard.authorize_once(proposer, asked_for).await?;

@@ -122,6 +122,7 @@ impl LocalAuthorityService {
         if let Some(prepared) = &slots.prepared {
             return Ok(to_wire(prepared));
         }
+        self.guard.check_bundle_has_room(&[])?;
         let asked_for = Allowed::PrepareAuthority(PrepareAuthority { kind: kind.into() });
         let proposer = permit.proposer();
         let proposer = self.guard.authorize_once(proposer, asked_for).await?;

@@ -39,6 +39,9 @@ use mintmark_proto::mintmark::secrets::v1::secrets_server::{
     SERVICE_NAME as SECRETS, SecretsServer,
 };
 use mintmark_proto::mintmark::signin::v1::sign_in_server::{SERVICE_NAME as SIGN_IN, SignInServer};
+use mintmark_proto::size_limits::{
+    CREDENTIAL_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX,
+};
 use mintmark_proto::spire::agent::agent_server::{AgentServer, SERVICE_NAME as AGENT};
 use mintmark_proto::spire::bundle::bundle_server::{BundleServer, SERVICE_NAME as BUNDLE};
 use mintmark_proto::spire::debug::debug_server::{DebugServer, SERVICE_NAME as DEBUG};
@@ -77,18 +80,9 @@ use super::sign_in::SignInService;
 use super::svid::SvidService;
 use super::trust_domain::TrustDomainService;
 
-/// Maximum request size: 500 CSRs with ample room.
-pub const API_REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum request size for sign-in, token exchange and secrets. These requests contain at most a token or a few keys,
-/// a CSR and a certificate chain.
-const SIGN_IN_REQUEST_BYTES_MAX: usize = 128 * 1024;
-/// Maximum response size. SPIRE agents accept 4 MiB by default, and Mintmark agents have a higher limit. Large lists
-/// are paginated.
-pub const API_RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
-
-/// Defines the service table: each service's name, implementation, action prefix, and request and response size limits.
+/// Defines the service table: each service's name, implementation, action prefix, and request size limit.
 macro_rules! services {
-    ($($name:ident: $server:ident($field:ident: $service:ident), $actions:literal, $request:ident, $response:ident;)*) => {
+    ($($name:ident: $server:ident($field:ident: $service:ident), $actions:literal, $request:ident;)*) => {
         /// The service names used by health and reflection.
         const SERVICE_NAMES: &[&str] = &[$($name),*];
 
@@ -107,7 +101,7 @@ macro_rules! services {
             $(routes.add_service(
                 $server::new(services.$field)
                     .max_decoding_message_size($request)
-                    .max_encoding_message_size($response),
+                    .max_encoding_message_size(RESPONSE_BYTES_MAX),
             );)*
             routes.routes()
         }
@@ -115,27 +109,27 @@ macro_rules! services {
 }
 
 services! {
-    AGENT: AgentServer(agent: AgentService), "agent.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    ENTRY: EntryServer(entry: EntryService), "entry.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    BUNDLE: BundleServer(bundle: BundleService), "bundle.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    SVID: SvidServer(svid: SvidService), "svid.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    MINTMARK_AGENT: MintmarkAgentServer(mintmark_agent: MintmarkAgentService), "mintmark.agent.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    CLUSTER: ClusterServer(cluster: ClusterService), "mintmark.cluster.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    AUDIT: AuditServer(audit: AuditService), "mintmark.audit.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    COMPLIANCE: ComplianceServer(compliance: ComplianceService), "mintmark.compliance.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    EXCHANGE: ExchangeServer(exchange: ExchangeService), "mintmark.exchange.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    GOVERNANCE: GovernanceServer(governance: GovernanceService), "mintmark.governance.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    APPROVALS: ApprovalsServer(approvals: ApprovalService), "mintmark.approval.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    TRUST_DOMAIN: TrustDomainServer(trust_domain: TrustDomainService), "trustdomain.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    LOCAL_AUTHORITY: LocalAuthorityServer(local_authority: LocalAuthorityService), "localauthority.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    LOGGER: LoggerServer(logger: LoggerService), "logger.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    DEBUG: DebugServer(debug: DebugService), "debug.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    FEDERATION: FederationServer(federation: FederationService), "mintmark.federation.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    KUBERNETES: KubernetesClustersServer(kubernetes: KubernetesService), "mintmark.kubernetes.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    NODES: NodesServer(nodes: NodesService), "mintmark.node.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    OFFLINE_CA: OfflineCaServer(offline_ca: LocalAuthorityService), "mintmark.offlineca.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    SECRETS: SecretsServer(secrets: SecretsService), "mintmark.secrets.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    SIGN_IN: SignInServer(sign_in: SignInService), "mintmark.signin.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    AGENT: AgentServer(agent: AgentService), "agent.", REQUEST_BYTES_MAX;
+    ENTRY: EntryServer(entry: EntryService), "entry.", REQUEST_BYTES_MAX;
+    BUNDLE: BundleServer(bundle: BundleService), "bundle.", REQUEST_BYTES_MAX;
+    SVID: SvidServer(svid: SvidService), "svid.", REQUEST_BYTES_MAX;
+    MINTMARK_AGENT: MintmarkAgentServer(mintmark_agent: MintmarkAgentService), "mintmark.agent.", REQUEST_BYTES_MAX;
+    CLUSTER: ClusterServer(cluster: ClusterService), "mintmark.cluster.", REQUEST_BYTES_MAX;
+    AUDIT: AuditServer(audit: AuditService), "mintmark.audit.", REQUEST_BYTES_MAX;
+    COMPLIANCE: ComplianceServer(compliance: ComplianceService), "mintmark.compliance.", REQUEST_BYTES_MAX;
+    EXCHANGE: ExchangeServer(exchange: ExchangeService), "mintmark.exchange.", CREDENTIAL_REQUEST_BYTES_MAX;
+    GOVERNANCE: GovernanceServer(governance: GovernanceService), "mintmark.governance.", REQUEST_BYTES_MAX;
+    APPROVALS: ApprovalsServer(approvals: ApprovalService), "mintmark.approval.", REQUEST_BYTES_MAX;
+    TRUST_DOMAIN: TrustDomainServer(trust_domain: TrustDomainService), "trustdomain.", REQUEST_BYTES_MAX;
+    LOCAL_AUTHORITY: LocalAuthorityServer(local_authority: LocalAuthorityService), "localauthority.", REQUEST_BYTES_MAX;
+    LOGGER: LoggerServer(logger: LoggerService), "logger.", REQUEST_BYTES_MAX;
+    DEBUG: DebugServer(debug: DebugService), "debug.", REQUEST_BYTES_MAX;
+    FEDERATION: FederationServer(federation: FederationService), "mintmark.federation.", REQUEST_BYTES_MAX;
+    KUBERNETES: KubernetesClustersServer(kubernetes: KubernetesService), "mintmark.kubernetes.", REQUEST_BYTES_MAX;
+    NODES: NodesServer(nodes: NodesService), "mintmark.node.", REQUEST_BYTES_MAX;
+    OFFLINE_CA: OfflineCaServer(offline_ca: LocalAuthorityService), "mintmark.offlineca.", REQUEST_BYTES_MAX;
+    SECRETS: SecretsServer(secrets: SecretsService), "mintmark.secrets.", CREDENTIAL_REQUEST_BYTES_MAX;
+    SIGN_IN: SignInServer(sign_in: SignInService), "mintmark.signin.", CREDENTIAL_REQUEST_BYTES_MAX;
 }
 
 /// Builds the routes and their health handle, which initially reports them as not serving.

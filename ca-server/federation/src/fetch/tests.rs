@@ -221,7 +221,7 @@ async fn fed_n5_what_is_no_whole_bundle_is_refused() {
     endpoint.behaviour().status = 200;
     let truncated = good.split_last_chunk::<9>().unwrap().0.to_vec();
     let not_unicode = [&good[..], &[0xff]].concat();
-    let too_long = [&good[..], &vec![b' '; FEDERATED_BUNDLE_BYTES_MAX]].concat();
+    let too_long = [&good[..], &vec![b' '; BUNDLE_BYTES_MAX]].concat();
     for body in [Vec::new(), truncated, not_unicode, too_long] {
         endpoint.behaviour().body = body;
         assert!(world.fetch(FIRST, false).await.is_err());

@@ -162,9 +162,17 @@ impl Approvals {
 
     /// Drops the oldest finished requests beyond the limit.
     fn forget_surplus(&mut self) {
-        let ended = self.requests.iter().filter(|(_, one)| !is_unsettled(one));
+        self.forget_oldest_ended(requests::LARGE_REQUESTS_MAX, requests::is_large);
+        self.forget_oldest_ended(ENDED_REQUESTS_MAX, |_| true);
+    }
+
+    fn forget_oldest_ended(&mut self, kept: usize, is_counted: fn(&ActionRequest) -> bool) {
+        let ended = self
+            .requests
+            .iter()
+            .filter(|(_, one)| !is_unsettled(one) && is_counted(one));
         let mut ended: Vec<_> = ended.map(|(id, one)| (one.ended_at_ms, *id)).collect();
-        let surplus = ended.len().saturating_sub(ENDED_REQUESTS_MAX);
+        let surplus = ended.len().saturating_sub(kept);
         if surplus > 0 {
             ended.sort_unstable();
         }

@@ -12,8 +12,9 @@ use mintmark_proto::mintmark::raft::v1::{
     PutFederation, RecordBundleFetch, Refusal, RemoveFederation,
 };
 use mintmark_proto::mintmark::state::v1::BundleEndpoint;
+use mintmark_proto::size_limits::BUNDLE_BYTES_MAX;
 use mintmark_state::testing::*;
-use mintmark_state::{Event, FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, State};
+use mintmark_state::{Event, FEDERATED_DOMAINS_MAX, State};
 
 fn partner() -> TrustDomain {
     TrustDomain::parse("partner.test").unwrap()
@@ -240,7 +241,7 @@ fn the_bundle_of_another_trust_domain_lets_nobody_in() {
 #[test]
 fn only_what_fits_is_kept() {
     let mut cluster = TestCluster::with_governance();
-    let large = vec![b' '; FEDERATED_BUNDLE_BYTES_MAX + 1];
+    let large = vec![b' '; BUNDLE_BYTES_MAX + 1];
     let wanted = put("", large, Condition::Unspecified);
     cluster.refuse(local_actor(), wanted, Refusal::Limit);
     let nothing = put("", Vec::new(), Condition::Unspecified);

@@ -69,6 +69,7 @@ pub(in crate::services) fn append_command(
     if authorities.is_empty() {
         return Ok(None);
     }
+    guard.check_bundle_has_room(&authorities)?;
     // These certificates are delivered to workloads along with their SVIDs, so a non-portable certificate would cause a
     // strict parser to reject the whole response.
     let certificates = authorities.iter().map(|one| &one.certificate);

@@ -73,6 +73,7 @@ pub async fn start_replacement(
             control_replacement(guard, proposer, Order::Continue, idempotency_key).await?;
             return Ok(false);
         }
+        None if replacement_request.keep_old => guard.check_bundle_has_room(&[])?,
         // The state machine updates the deadline, or rejects a conflicting replacement.
         Some((false, _)) | None => {}
     }

@@ -18,17 +18,18 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, CreateJoinToken, DenyAction, OpenRequest, PutGrant,
 };
+use mintmark_proto::size_limits::BUNDLE_BYTES_MAX;
 use prost::Message as _;
 
 use super::{EMERGENCY_CONFIRMATION_TIMEOUT, REQUEST_TTL, decode_action, end, is_person};
 use crate::State;
 use crate::core::apply_context::ApplyContext;
 use crate::core::command::{accepts_admin_svid, required_permission, reviewed};
-use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::format::{FORMAT_LARGE_BUNDLES, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::approvals::Approvals;
 
-/// Maximum size of a requested action in bytes.
+/// Maximum size of a requested action in bytes, not counting a bundle.
 pub const ACTION_BYTES_MAX: usize = 32 * 1024;
 /// Maximum size of the before-and-after diff of a request in bytes.
 const CHANGES_BYTES_MAX: usize = 128 * 1024;
@@ -36,10 +37,16 @@ const CHANGES_BYTES_MAX: usize = 128 * 1024;
 pub const OPEN_REQUESTS_MAX: usize = 200;
 /// Maximum number of open requests per requester.
 pub const OPEN_REQUESTS_PER_REQUESTER_MAX: usize = 20;
+/// Maximum number of open requests, and of ended ones, that a bundle makes larger than [`ACTION_BYTES_MAX`].
+pub(super) const LARGE_REQUESTS_MAX: usize = 16;
 /// Maximum length of a reason in bytes.
 const REASON_MAX: usize = 256;
 /// Maximum duration of a role that is requested by an operator who cannot grant it.
 pub(crate) const ELEVATION_MAX: Duration = Duration::from_hours(24);
+
+pub(super) fn is_large(request: &ActionRequest) -> bool {
+    request.action.len() > ACTION_BYTES_MAX
+}
 
 impl State {
     pub(super) fn open_request(
@@ -74,6 +81,28 @@ impl State {
         Ok(CommandResult::default())
     }
 
+    /// Allows more than [`ACTION_BYTES_MAX`] only for a partner's bundle, which cannot be split into several actions.
+    fn check_action_size(&self, action: &[u8]) -> Decision<()> {
+        if action.len() <= ACTION_BYTES_MAX {
+            return Ok(());
+        }
+        let has_bundle = self.format_version() >= FORMAT_LARGE_BUNDLES
+            && matches!(decode_action(action), Some(Body::PutFederation(_)));
+        let limit = ACTION_BYTES_MAX + if has_bundle { BUNDLE_BYTES_MAX } else { 0 };
+        if action.len() > limit {
+            return Err(CommandRefusal::action_too_large(limit));
+        }
+        let open = self
+            .approvals
+            .requests
+            .values()
+            .filter(|one| super::is_unsettled(one));
+        if open.filter(|one| is_large(one)).count() >= LARGE_REQUESTS_MAX {
+            return Err(CommandRefusal::requests_full(LARGE_REQUESTS_MAX));
+        }
+        Ok(())
+    }
+
     pub(super) fn new_request(
         &self,
         context: &ApplyContext<'_>,
@@ -86,9 +115,7 @@ impl State {
             let detail = format!("reason must be text of at most {REASON_MAX} bytes");
             return Err(CommandRefusal::invalid(detail));
         }
-        if body.action.len() > ACTION_BYTES_MAX {
-            return Err(CommandRefusal::action_too_large(ACTION_BYTES_MAX));
-        }
+        self.check_action_size(&body.action)?;
         let action = decode_action(&body.action);
         let action =
             action.ok_or_else(|| CommandRefusal::invalid("the request has an unknown action"))?;
