@@ -11,6 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use mintmark_identity::{clock::Timestamp, entropy::draw_u64, trust_domain::TrustDomain};
 use mintmark_proto::urgency::Urgency;
+use mintmark_runtime::renewal_timer::sleep_until_renewal;
 use mintmark_runtime::{Host, error_text};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -286,7 +287,7 @@ impl AgentSvidManager {
                 false => wait.min(SAVE_RETRY_DELAY),
             };
             tokio::select! {
-                () = tokio::time::sleep(wait) => {}
+                () = sleep_until_renewal(&*self.host.clock, wait) => {}
                 changed = trust.changed() => {
                     if changed.is_err() { return Ok(()) }
                     // The new bundle may verify servers that the previous one could not.

@@ -18,6 +18,7 @@ use mintmark_identity::{
     secret::SecretBytes,
     validity::Validity,
 };
+use mintmark_runtime::renewal_timer::sleep_until_renewal;
 use mintmark_runtime::{Host, task::periodic::LoopWaker};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -49,8 +50,7 @@ const BATCHES_MAX: usize = 4;
 /// Additional batches for missing and expiring SVIDs, which must not wait behind routine renewals that
 /// an overloaded server has deferred.
 const URGENT_BATCHES_MAX: usize = 2;
-/// Replanning interval. Timers use the monotonic clock, so wall clock jumps and suspends are only detected at this
-/// interval.
+/// The longest time between two plans.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The task that issues and renews workload SVIDs.
@@ -185,7 +185,7 @@ impl SvidRotation {
     async fn sleep(&self, until: Option<Timestamp>) {
         let now = self.host.clock.now();
         let wait = until.map_or(REPLAN_INTERVAL, |at| at.since(now).min(REPLAN_INTERVAL));
-        tokio::time::sleep(wait).await;
+        sleep_until_renewal(&*self.host.clock, wait).await;
     }
 
     /// Executes the steps of a plan that do not require a server.

@@ -12,6 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use mintmark_consensus::{Consensus, RaftRole};
 use mintmark_identity::bundle::{Bundle, BundleSet};
+use mintmark_identity::clock::Clock;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::federation::{BundleEndpoint, BundleFreshness, next_fetch_delay};
@@ -19,10 +20,10 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::raft::v1::{Actor, RecordBundleFetch, Refusal, command};
 use mintmark_runtime::backoff::random_fraction;
 use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::renewal_timer::RenewalTimer;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_state::{FORMAT_GUARDS, FORMAT_POST_QUANTUM, State, limit_skipped_keys};
 use thiserror::Error;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::fetch::{BundleFetcher, FetchError, FetchedBundle};
@@ -285,7 +286,12 @@ impl BundleRefresher {
                     .read(|state| state.federated_bundle(&trust_domain).cloned());
                 if let Some(plan) = plans.get_mut(&trust_domain) {
                     let draw = draw_u64(&*self.fetcher.host.entropy);
-                    plan.note(known.as_deref(), is_refreshed, draw);
+                    plan.record_fetch(
+                        &*self.fetcher.host.clock,
+                        known.as_deref(),
+                        is_refreshed,
+                        draw,
+                    );
                 }
             }
         }
@@ -302,20 +308,20 @@ impl BundleRefresher {
             known.collect()
         });
         plans.retain(|domain, plan| known.get(domain) == Some(&plan.revision));
-        let now = Instant::now();
+        let clock = &*self.fetcher.host.clock;
         for (domain, revision) in known {
             plans.entry(domain).or_insert_with(|| {
                 let draw = draw_u64(&*self.fetcher.host.entropy);
                 FetchPlan {
                     revision,
                     failures: 0,
-                    next: now.checked_add(random_fraction(FIRST_FETCH_JITTER_MAX, draw)),
+                    next: RenewalTimer::start(clock, random_fraction(FIRST_FETCH_JITTER_MAX, draw)),
                 }
             });
         }
         let due = plans
             .iter()
-            .filter(|(_, plan)| plan.next.is_some_and(|next| next <= now));
+            .filter(|(_, plan)| plan.next.remaining(clock).is_none());
         due.map(|(domain, _)| domain.clone()).collect()
     }
 }
@@ -336,17 +342,23 @@ struct FetchPlan {
     /// The revision of the relationship when this plan was created.
     revision: u64,
     failures: u32,
-    next: Option<Instant>,
+    next: RenewalTimer,
 }
 
 impl FetchPlan {
-    fn note(&mut self, known: Option<&Bundle>, is_refreshed: bool, draw: u64) {
+    fn record_fetch(
+        &mut self,
+        clock: &dyn Clock,
+        known: Option<&Bundle>,
+        is_refreshed: bool,
+        draw: u64,
+    ) {
         self.failures = match is_refreshed {
             true => 0,
             false => self.failures.saturating_add(1),
         };
         let delay = next_fetch_delay(known, self.failures, draw);
-        self.next = Instant::now().checked_add(delay);
+        self.next = RenewalTimer::start(clock, delay);
     }
 }
 

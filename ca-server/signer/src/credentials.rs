@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use mintmark_key_services::{CredentialLifetime, ErrorKind, KeyService, RetrySchedule};
 use mintmark_proto::mintmark::cluster::v1::CredentialHealth;
+use mintmark_runtime::renewal_timer::sleep_until_renewal;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
@@ -167,7 +168,11 @@ impl Keyring {
                 let error = error.or_else(|| next_start.clone().err());
                 self.record_credentials(name, served, &lifetime, error.unwrap_or_default());
                 let delay = delay.min(renew_in).max(RENEWAL_INTERVAL_MIN);
-                let _ = timeout(delay, requests.changed()).await;
+                tokio::select! {
+                    biased;
+                    _ = requests.changed() => {}
+                    () = sleep_until_renewal(&*self.host.clock, delay) => {}
+                }
             }
         })
     }

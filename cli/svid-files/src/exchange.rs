@@ -30,6 +30,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::header::{DEFAULT_API_PORT, KEY_TYPE_HEADER};
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
+use mintmark_runtime::renewal_timer::sleep_until_renewal;
 use tonic::transport::Channel;
 
 use self::svid_folder::{ExchangedSvid, SvidFolder};
@@ -232,7 +233,8 @@ impl TokenExchange<'_> {
         let mut complaints = mintmark_cli_common::output::RetryWarnings::default();
         loop {
             let left = until.since(self.context.now());
-            tokio::time::sleep((left / 2).max(Duration::from_secs(10))).await;
+            let delay = (left / 2).max(Duration::from_secs(10));
+            sleep_until_renewal(&*self.context.host.clock, delay).await;
             // Reconnect, because the authorities or the post-quantum setting may have changed.
             let renewed = match self.args.connect(self.context).await {
                 Ok(channel) => Self { channel, ..*self }.run().await,

@@ -28,6 +28,7 @@ pub mod placeholder;
 pub mod platform;
 pub mod rate;
 pub mod readiness;
+pub mod renewal_timer;
 pub mod request_id;
 pub mod request_log;
 pub mod serve;

@@ -222,7 +222,8 @@ impl OpenBaoSession {
             Ok(auth.lease.lease_duration)
         };
         let what = format!("the login to {}", self.server);
-        self.login.keep(&what, renew).await;
+        let clock = &*self.server.api.web.host.clock;
+        self.login.keep(clock, &what, renew).await;
     }
 
     async fn keep_lease(&self, path: &str, lease: &Lease) {
@@ -233,7 +234,8 @@ impl OpenBaoSession {
             Ok(renewed.lease_duration)
         };
         if lease.lease_duration > 0 {
-            lease.keep(path, renew).await;
+            let clock = &*self.server.api.web.host.clock;
+            lease.keep(clock, path, renew).await;
             warn_expired(
                 path,
                 "the lease reached its maximum TTL or could not be renewed",

@@ -8,9 +8,11 @@ use std::time::Duration;
 use mintmark_cli_common::output::RetryWarnings;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_identity::clock::Clock;
 use mintmark_identity::validity::DurationText;
+use mintmark_runtime::boot_instant::BootInstant;
+use mintmark_runtime::renewal_timer::sleep_until_renewal;
 use serde::Deserialize;
-use tokio::time::{Instant, sleep};
 
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
@@ -28,16 +30,26 @@ pub struct Lease {
 impl Lease {
     /// Keeps the lease renewed, and returns once it has expired. `renew` returns the new TTL in seconds, and `what`
     /// describes the lease in warnings.
-    pub async fn keep(&self, what: &str, renew: impl AsyncFn() -> Result<u64, Failure>) {
+    pub async fn keep(
+        &self,
+        clock: &dyn Clock,
+        what: &str,
+        renew: impl AsyncFn() -> Result<u64, Failure>,
+    ) {
         let mut ttl = Duration::from_secs(self.lease_duration);
-        let (mut granted_at, mut is_capped) = (Instant::now(), false);
+        let (mut granted_at, mut is_capped) = (BootInstant::now(clock), false);
         let mut warnings = RetryWarnings::default();
         loop {
-            let left = ttl.saturating_sub(granted_at.elapsed());
-            if !self.renewable || left <= PAUSE_MIN {
-                return sleep(left).await;
+            // The server measures the lease, so a suspend shortens it, but a step of this host's clock does not.
+            let left = ttl.saturating_sub(BootInstant::now(clock).since(granted_at));
+            if left.is_zero() {
+                return;
             }
-            sleep((left / 3 * 2).max(PAUSE_MIN)).await;
+            if !self.renewable || left <= PAUSE_MIN {
+                sleep_until_renewal(clock, left).await;
+                continue;
+            }
+            sleep_until_renewal(clock, (left / 3 * 2).max(PAUSE_MIN)).await;
             match renew().await.map(Duration::from_secs) {
                 Ok(granted) => {
                     // Keep renewing even if the TTL is shorter, since an administrator may have lowered the role's TTL.
@@ -49,7 +61,7 @@ impl Lease {
                         ));
                     }
                     (is_capped, ttl, granted_at) =
-                        (granted < ttl || is_capped, granted, Instant::now());
+                        (granted < ttl || is_capped, granted, BootInstant::now(clock));
                     warnings.reset();
                 }
                 Err(failure) => warnings.warn_once(&failure, "retrying until it expires"),
@@ -63,6 +75,8 @@ mod tests {
     use std::cell::Cell;
 
     use mintmark_client::failure::Exit;
+    use mintmark_identity::clock::ManualClock;
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -81,8 +95,23 @@ mod tests {
             let ttl = server(start.elapsed().as_secs());
             ttl.ok_or_else(|| Failure::new("MM-3752", Exit::Unavailable, "unavailable"))
         };
-        lease.keep("the lease", renew).await;
+        lease
+            .keep(&ManualClock::default(), "the lease", renew)
+            .await;
         (requests.get(), start.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_is_renewed_promptly_after_a_suspend() {
+        let lease = Lease {
+            lease_duration: HOUR,
+            renewable: true,
+            ..Lease::default()
+        };
+        let (clock, start) = (ManualClock::default(), Instant::now());
+        let suspend = async { clock.sleep(Duration::from_secs(HOUR - 60)) };
+        tokio::join!(lease.keep(&clock, "the lease", async || Ok(0)), suspend);
+        assert!(start.elapsed().as_secs() < 60);
     }
 
     #[tokio::test(start_paused = true)]
