@@ -10,7 +10,11 @@ use mintmark_workload_api::error::ClientError;
 use nix::unistd::Uid;
 
 use crate::connect::ConnectArgs;
+use crate::error_index::advice_for_code;
 use crate::failure::{Exit, Failure};
+
+/// The agent appends this code to the errors that a wrong clock may have caused.
+const WRONG_CLOCK: &str = "MM-2099";
 
 /// Selects one of a process's identities.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,6 +103,11 @@ pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
             "run `mintmark doctor` on this machine: it shows the command that restores the agent",
         ),
         ClientError::NoIdentity(_) => ("MM-3411", Exit::Denied, ask.as_str()),
+        ClientError::Unavailable(reason) if reason.contains(WRONG_CLOCK) => (
+            "MM-3412",
+            Exit::Unavailable,
+            advice_for_code(WRONG_CLOCK).unwrap_or_default(),
+        ),
         // The advice comes from the agent's own error code.
         ClientError::Unavailable(_) => ("MM-3412", Exit::Unavailable, ""),
         ClientError::Timeout(_) | ClientError::Late(_) => ("MM-3413", Exit::Timeout, ""),

@@ -260,6 +260,7 @@ impl AgentAdmin for AgentAdminService {
             way_back: refused.map_or_else(String::new, |refused| refused.remedy.clone()),
             node_names: state.node.names.clone(),
             namesakes: state.node.conflicting_agents.clone(),
+            health: Some(self.local_api.node_reporter.health()),
             unregistered_brokers: self.unregistered_brokers(&state),
             attestation_problem: self
                 .local_api
@@ -283,6 +284,7 @@ impl AgentAdmin for AgentAdminService {
             agent_id: self.agent_id(),
             last_update_ms: state.last_update_at.map_or(0, Timestamp::unix_millis),
             connected: *self.connected.borrow(),
+            health: Some(self.local_api.node_reporter.health()),
             ..explained
         }))
     }

@@ -69,6 +69,10 @@ codes! {
     SVID_NOT_LOGGED = 2031;
     /// A workload's entries mix ML-DSA with other key types.
     MIXED_KEY_TYPES = 2032;
+    /// A Workload API response exceeds the default limit of gRPC clients.
+    RESPONSE_TOO_LARGE = 2098;
+    /// The node's clock differs from the servers'.
+    WRONG_CLOCK = 2099;
 }
 
 #[cfg(test)]

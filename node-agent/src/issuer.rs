@@ -4,10 +4,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use mintmark_identity::{
-    clock::Timestamp, entry::EntryId, spiffe_id::SpiffeId, svid::jwt::Audience,
+    clock::Timestamp,
+    entry::EntryId,
+    spiffe_id::SpiffeId,
+    svid::{
+        jwt::{Audience, JwtSvidError},
+        x509::X509SvidError,
+    },
 };
 use mintmark_proto::mintmark::agent::v1::LeafPosition;
-use mintmark_runtime::{error_text::find_error_code, request_id::RequestId};
+use mintmark_runtime::{
+    error_text::{describe_with_causes, find_error_code},
+    request_id::RequestId,
+};
 use tonic::Code;
 
 use crate::cache::entries::CachedEntry;
@@ -116,6 +125,42 @@ impl IssueError {
         Self {
             code: Code::DataLoss,
             message: format!("{problem} ({})", crate::code::SERVER_MISBEHAVED),
+        }
+    }
+
+    /// An X.509-SVID that was just issued failed verification.
+    #[must_use]
+    pub fn invalid_x509_svid(error: &X509SvidError) -> Self {
+        let is_time = matches!(
+            error,
+            X509SvidError::Expired { .. } | X509SvidError::NotYetValid { .. }
+        );
+        Self::unverified("SVID", error, is_time)
+    }
+
+    /// A JWT-SVID that was just issued failed verification.
+    #[must_use]
+    pub fn invalid_jwt_svid(error: &JwtSvidError) -> Self {
+        let is_time = matches!(
+            error,
+            JwtSvidError::Expired { .. } | JwtSvidError::NotYetValid { .. }
+        );
+        Self::unverified("token", error, is_time)
+    }
+
+    fn unverified(noun: &str, error: &dyn std::error::Error, is_outside_validity: bool) -> Self {
+        let cause = describe_with_causes(error);
+        if !is_outside_validity {
+            return Self::invalid_answer(&format!(
+                "the issued {noun} failed verification: {cause}"
+            ));
+        }
+        Self {
+            code: Code::DataLoss,
+            message: format!(
+                "the issued {noun} is not valid by this node's clock: {cause} ({})",
+                crate::code::WRONG_CLOCK
+            ),
         }
     }
 

@@ -23,6 +23,7 @@ use crate::{
     code, grpc_status,
     issuer::{IssueError, SvidIssuer},
     metrics::Metrics,
+    node_report::NodeReporter,
     workload::{WorkloadAttestors, attestor::AttestedProcess},
 };
 
@@ -64,6 +65,7 @@ pub struct LocalApiState {
     pub caller_log_limiter: CallerLogLimiter,
     /// Attests the processes that connect.
     pub workload_attestors: WorkloadAttestors,
+    pub node_reporter: NodeReporter,
     /// Per-user limit on open streams.
     pub streams: StreamLimiter,
     /// Time window for staggering pushes that do not contain a new SVID.
@@ -144,6 +146,12 @@ impl LocalApiState {
         self.host.clock.now()
     }
 
+    /// Names a wrong clock in an error that it may have caused.
+    #[must_use]
+    pub fn explain_clock(&self, status: Status) -> Status {
+        self.node_reporter.server_clock.explain(status)
+    }
+
     /// Returns the caller's current identities. The result is never empty.
     ///
     /// # Errors
@@ -158,7 +166,7 @@ impl LocalApiState {
             return Err(grpc_status::agent_denied(denial));
         }
         if state.position.is_none() {
-            return Err(grpc_status::not_synced());
+            return Err(self.explain_clock(grpc_status::not_synced()));
         }
         self.check_decided(state, caller)?;
         let selectors = &caller.process.selectors;
@@ -231,7 +239,7 @@ impl LocalApiState {
         let mut missing = identities.iter().filter(|one| one.svid.is_none());
         let failure = missing.find_map(|one| self.cache.last_failed_attempt(&one.entry.entry.id));
         let problem = failure.map_or_else(|| IssueError::no_answer().message, |last| last.problem);
-        grpc_status::svid_not_ready(&problem)
+        self.explain_clock(grpc_status::svid_not_ready(&problem))
     }
 
     /// Returns the status that ends streams when the agent stops. Callers must not mistake a ban for a restart.
@@ -288,6 +296,10 @@ pub trait MessageRenderer: Send + Sync + 'static {
     ) -> Result<Option<Self::Message>, Status>;
     /// Returns true if the message contains SVIDs, which must then be issued and kept renewed.
     fn needs_svids(&self) -> bool;
+    /// Returns the encoded size of a message that grows with the number of the caller's identities.
+    fn size(_message: &Self::Message) -> usize {
+        0
+    }
 }
 
 struct StateFollower<R: MessageRenderer> {
@@ -345,6 +357,8 @@ impl<R: MessageRenderer> StateFollower<R> {
                     self.last = Some((message.clone(), contents));
                     self.delayed = None;
                     self.local_api.metrics.stream_messages_sent.inc();
+                    let reporter = &self.local_api.node_reporter;
+                    reporter.record_response_size(self.caller.uid(), R::size(&message));
                     return Ok(message);
                 }
             }

@@ -31,6 +31,7 @@ use crate::{
     code,
     grpc_status::overload_delay,
     server_client::{CallFailure, OUTAGE_RETRY_MAX, ServerClient},
+    server_clock::ServerClock,
     server_tls::ClientTls,
     trust::{BundleUpdateOutcome, ServerTrust},
 };
@@ -110,6 +111,8 @@ pub struct PinnedTrustDomainKey {
     unverified_tls: ClientTls,
     known: Arc<Mutex<StoredPin>>,
     kept: SavedTrustStatement,
+    /// Receives the time in each statement.
+    pub server_clock: ServerClock,
 }
 
 impl PinnedTrustDomainKey {
@@ -126,6 +129,7 @@ impl PinnedTrustDomainKey {
         let kept =
             SavedTrustStatement::open(host.clone(), file.with_file_name("last-statement.pb"));
         Self {
+            server_clock: ServerClock::new(Arc::clone(&host.clock)),
             host,
             trust_domain,
             file,
@@ -453,6 +457,7 @@ impl PinnedTrustDomainKey {
             min_epoch_and_sequence,
         )
         .await
+        .inspect(|(statement, _)| self.server_clock.observe(statement.server_time))
     }
 
     async fn remember(&self, statement: &VerifiedStatement) {

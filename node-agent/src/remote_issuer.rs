@@ -183,7 +183,7 @@ impl RemoteIssuer {
         let now = self.host.clock.now();
         let bundles = &self.cache.current().bundles;
         let verified = verify_jwt_svid(&token, audience, bundles, now, LEEWAY)
-            .map_err(|error| bad(&format!("failed verification: {error}")))?;
+            .map_err(|error| IssueError::invalid_jwt_svid(&error))?;
         let content = UnverifiedJwtSvid::parse(&token).map_err(|_| bad("is malformed"))?;
         let acting = verified.claims.get("act");
         let acting = acting.map(|act| act.get("sub").and_then(|sub| sub.as_str()));

@@ -42,6 +42,7 @@ use crate::{
         may_disagree_on_authorities, mintmark_error_code, overload_delay,
     },
     metrics::Metrics,
+    node_report::{NodeReporter, SentReport},
     pinning::{BundleRecheck, PinnedTrustDomainKey},
     server_client::{CallFailure, Connection, OUTAGE_RETRY_MAX, ServerClient, agent_client},
     server_tls::OwnSvid,
@@ -105,6 +106,7 @@ pub struct UpdateStream {
     pub rotation_waker: LoopWaker,
     /// Whether a stream is open.
     pub connected: Arc<watch::Sender<bool>>,
+    pub node_reporter: NodeReporter,
     pub metrics: Arc<Metrics>,
 }
 
@@ -520,6 +522,7 @@ impl UpdateStream {
     async fn listen(&mut self, mut session: OpenStream, stop: &CancellationToken) -> SessionEnd {
         let mut acknowledged: Option<SavedCachePosition> = None;
         let mut seeking = ServerSearch::default();
+        let mut reported = SentReport::default();
         if let Some(first) = session.first.take()
             && let Some(end) = self.take(first, &session, &mut seeking)
         {
@@ -532,7 +535,10 @@ impl UpdateStream {
             tokio::select! {
                 message = session.incoming.message() => {
                     let end = match message {
-                        Ok(Some(message)) => self.take(message, &session, &mut seeking),
+                        Ok(Some(message)) => {
+                            self.node_reporter.answer_heartbeat(&message, &mut reported, &session.outgoing);
+                            self.take(message, &session, &mut seeking)
+                        }
                         Ok(None) => Some(SessionEnd::Failed(Status::unavailable("the server closed the stream"))),
                         // The server closes the stream that uses the previous SVID as soon as it sees the new SVID.
                         Err(_) if self.svid_version.has_changed().unwrap_or(false) => {

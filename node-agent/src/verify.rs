@@ -11,7 +11,6 @@ use mintmark_identity::{
     svid::x509::{Usage, VerifiedX509Svid, X509SvidError, verify_own_x509_svid},
     validity::Validity,
 };
-use mintmark_runtime::error_text;
 use rustls_pki_types::CertificateDer;
 
 use crate::{cache::state::CachedSvid, csr::KeyWithCsr, issuer::IssueError};
@@ -68,12 +67,7 @@ fn judge(
     key: &KeyWithCsr,
     verified: Result<VerifiedX509Svid, X509SvidError>,
 ) -> Result<VerifiedChain, IssueError> {
-    let verified = verified.map_err(|error| {
-        bad(&format!(
-            "failed verification: {}",
-            error_text::describe_with_causes(&error)
-        ))
-    })?;
+    let verified = verified.map_err(|error| IssueError::invalid_x509_svid(&error))?;
     if verified.public_key_spki != key.spki {
         return Err(bad("is for another key"));
     }

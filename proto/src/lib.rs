@@ -17,6 +17,7 @@ pub mod descriptors;
 pub mod header;
 pub mod issuance;
 pub mod key_binding;
+pub mod node_health;
 mod redacted;
 #[cfg(feature = "services")]
 mod server;

@@ -51,7 +51,8 @@ pub enum StatementError {
     /// The bundle has expired, and there is no pin to verify a statement against.
     #[error(
         "{}: every authority in the trust bundle has expired, the last one at {until}: write a new bundle \
-         (`mintmark bundle show` on a server) to trust_bundle_path, and restart the agent",
+         (`mintmark bundle show` on a server) to trust_bundle_path, and restart the agent. If that time has not \
+         passed yet, correct this node's clock instead",
         NO_TRUST_ANCHOR
     )]
     TrustBundleExpired {
@@ -107,6 +108,8 @@ pub struct VerifiedStatement {
     pub lists_authorities: bool,
     /// Whether the statement also answers the nonces of other callers.
     pub is_shared: bool,
+    /// The server's time. `None` without a nonce, because such a statement may be old.
+    pub server_time: Option<Timestamp>,
 }
 
 /// Fetches and verifies a statement. Without a `pin`, the presented key is trusted, so the server must already be
@@ -216,6 +219,7 @@ pub fn verify_statement_response(
         log_vkey: statement.log_vkey,
         lists_authorities: !statement.authorities.is_empty(),
         is_shared: statement.batch_nonces.len() > 1,
+        server_time: (!nonce.is_empty()).then(|| Timestamp::from_unix_millis(statement.time_ms)),
     })
 }
 

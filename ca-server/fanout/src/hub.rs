@@ -117,6 +117,8 @@ impl Hub {
             open.wakes.push_all(Urgency::Broadcast);
             open.left
                 .retain(|agent, _| state.agent_record(agent).is_some());
+            open.reports
+                .retain(|agent| state.agent_record(agent).is_some());
         }
         if open.turns.has_waiting() && !self.streams.was_stale() && may_start_turns(state, now) {
             for stream in open.turns.start(self.link_delay) {

@@ -12,6 +12,7 @@ pub mod acknowledgements;
 mod hub;
 pub mod large_updates;
 mod metrics;
+pub mod node_reports;
 mod renewal_turns;
 pub mod shared_update;
 pub mod update;
@@ -25,6 +26,7 @@ use std::time::Duration;
 use mintmark_consensus::{AgentPresenceSource, Consensus};
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::agent::v1::NodeReport;
 use mintmark_proto::mintmark::agent::v1::agent_message::Acknowledge;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_queries::affected_agents::Urgency;
@@ -37,6 +39,7 @@ use parking_lot::{Mutex, MutexGuard};
 use self::hub::Hub;
 use self::large_updates::LargeUpdates;
 pub use self::metrics::FanoutMetrics;
+use self::node_reports::NodeReports;
 use self::renewal_turns::RenewalTurns;
 use self::shared_update::{SharedUpdate, SharedUpdateCache};
 use self::wake_queue::{StreamId, WakeQueue};
@@ -75,6 +78,7 @@ struct OpenStreams {
     by_agent: BTreeMap<SpiffeId, ConnectedAgent>,
     wakes: WakeQueue,
     turns: RenewalTurns,
+    reports: NodeReports,
     /// When each disconnected agent last had an open stream.
     left: BTreeMap<SpiffeId, Timestamp>,
 }
@@ -122,6 +126,11 @@ impl StreamSubscription {
         }
     }
 
+    pub fn record_report(&self, host_name: String, report: &NodeReport) {
+        let reports = &mut self.push_streams.lock().reports;
+        reports.record(&self.agent, self.id, host_name, report);
+    }
+
     /// Returns true if the agent should renew its tainted SVIDs now.
     #[must_use]
     pub fn has_turn(&self) -> bool {
@@ -147,6 +156,7 @@ impl Drop for StreamSubscription {
         let mut streams = self.push_streams.lock();
         streams.wakes.remove(self.id);
         streams.turns.cancel_request(self.id);
+        streams.reports.close_stream(&self.agent, self.id);
         if let Some(of_agent) = streams.by_agent.get_mut(&self.agent) {
             of_agent.streams.retain(|id| *id != self.id);
             if of_agent.streams.is_empty() {
@@ -202,6 +212,16 @@ impl PushStreams {
             id,
             loop_waker,
         })
+    }
+
+    /// Records that a caller proved possession of a key that `agent` has replaced, as a copy of its node would.
+    pub fn record_superseded_key(&self, agent: &SpiffeId) {
+        self.lock().reports.record_superseded_key(agent);
+    }
+
+    /// Records that an agent has resumed. It may have tried its own older key first.
+    pub fn record_resumption(&self, agent: &SpiffeId) {
+        self.lock().reports.forget_superseded_key(agent);
     }
 
     /// How many streams are open.
@@ -276,13 +296,15 @@ impl AgentPresenceSource for PushStreams {
             let agent = SpiffeId::parse(name).ok()?;
             let connected = streams.by_agent.get(&agent);
             let left = streams.left.get(&agent).copied();
-            let last_seen = left.or(connected.map(|_| now))?;
-            Some(AgentSight {
+            let last_seen = left.or(connected.map(|_| now));
+            let processes = streams.reports.processes(&agent);
+            (last_seen.is_some() || !processes.is_empty()).then(|| AgentSight {
                 agent_id: name.clone(),
                 host: connected
                     .map(|agent| agent.host.clone())
                     .unwrap_or_default(),
-                last_seen_ms: last_seen.unix_millis(),
+                last_seen_ms: last_seen.map_or(0, Timestamp::unix_millis),
+                processes,
                 connected: connected.is_some(),
                 ..AgentSight::default()
             })

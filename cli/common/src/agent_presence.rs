@@ -54,6 +54,15 @@ pub fn format_node_names(presence: &AgentSight) -> String {
     names.join(",")
 }
 
+/// Formats the node names, or the agent's ID if the node has no name.
+pub fn node_name(presence: &AgentSight) -> String {
+    if presence.names.is_empty() {
+        strip_trust_domain(&presence.agent_id).to_owned()
+    } else {
+        format_node_names(presence)
+    }
+}
+
 /// Strips the trust domain from a SPIFFE ID for display in tables.
 pub fn strip_trust_domain(name: &str) -> &str {
     let rest = name.trim_start_matches("spiffe://");

@@ -14,6 +14,7 @@ use mintmark_proto::mintmark::cluster::v1::{
     AgentSight, AgentState, FindAgentsRequest, FindAgentsResponse, FindEntriesRequest, FoundAgent,
 };
 use mintmark_proto::mintmark::state::v1::AttestedNode;
+use mintmark_proto::node_health::NodeProblemKind;
 use tonic::transport::Channel;
 
 use super::changes::recent_events;
@@ -172,7 +173,7 @@ fn table(heading: &'static str, agents: &[FoundAgent]) -> Table {
         let (node, sight) = (agent.node.as_ref()?, agent.sight.as_ref()?);
         Some(vec![
             agent_link(sight),
-            state_badge(agent),
+            state_badge(agent).with_note(problem_labels(sight)),
             last_seen(sight),
             node.attestation_type.as_str().into(),
             Cell::optional_time(node.svid_not_after_ms),
@@ -253,6 +254,7 @@ pub async fn show_agent(
             "This agent serves no entry visible to you.",
         )
     });
+    let problems = Vec::from_iter(sight.problems().into_iter().map(|(_, text)| text));
     Ok(PageContent {
         title: agent_name(sight),
         badge: Some(state_badge(agent)),
@@ -262,10 +264,10 @@ pub async fn show_agent(
             String::new()
         },
         facts: facts(node, sight),
+        tables: Vec::from_iter(problem_table(&problems)),
         panels: related_tables([served, events], connection.now()),
         links,
         command: connection.command(&["agent", "show", id]),
-        ..PageContent::default()
     })
 }
 
@@ -274,6 +276,10 @@ fn facts(node: &AttestedNode, sight: &AgentSight) -> Vec<(&'static str, Cell)> {
         .namesakes
         .iter()
         .map(|other| short_id(&other.agent_id));
+    let clock_offset = sight
+        .health
+        .as_ref()
+        .and_then(|health| health.clock_offset_seconds);
     vec![
         ("Agent ID", Cell::code(&node.agent_id)),
         ("Node names", Cell::list(sight.names.clone())),
@@ -283,6 +289,13 @@ fn facts(node: &AttestedNode, sight: &AgentSight) -> Vec<(&'static str, Cell)> {
         ),
         ("Host (self-reported)", sight.host.as_str().into()),
         ("Last seen", last_seen(sight)),
+        (
+            "Clock offset",
+            clock_offset
+                .map(|seconds| format!("{seconds:+} s"))
+                .unwrap_or_default()
+                .into(),
+        ),
         ("Attestation", node.attestation_type.as_str().into()),
         ("Attested", Cell::optional_time(node.attested_at_ms)),
         ("Selectors", selector_list(&node.selectors)),
@@ -293,6 +306,27 @@ fn facts(node: &AttestedNode, sight: &AgentSight) -> Vec<(&'static str, Cell)> {
             if sight.post_quantum { "yes" } else { "no" }.into(),
         ),
     ]
+}
+
+pub fn problem_table(problems: &[String]) -> Option<Table> {
+    let row = |text: &String| vec![Cell::from(text.as_str()).needs_attention_if(true)];
+    (!problems.is_empty()).then(|| Table {
+        heading: "Node problems",
+        columns: vec!["Problem"],
+        rows: problems.iter().map(row).collect(),
+        empty_message: "",
+    })
+}
+
+fn problem_labels(sight: &AgentSight) -> String {
+    let labels = sight.problems().into_iter().map(|(kind, _)| match kind {
+        NodeProblemKind::Clock => "wrong clock",
+        NodeProblemKind::Attestor => "stalled attestor",
+        NodeProblemKind::Storage => "storage problem",
+        NodeProblemKind::ResponseSize => "oversized response",
+        NodeProblemKind::Cloned => "cloned",
+    });
+    Vec::from_iter(labels).join(", ")
 }
 
 /// Returns the first node name, falling back to the agent's ID.

@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::cluster::v1::{
 };
 use tonic::transport::Channel;
 
-use super::agents::agent_link;
+use super::agents::{agent_link, problem_table};
 use super::changes::fetch_trust_domain;
 use super::cluster::cluster_client;
 use super::operator::OperatorConnection;
@@ -73,7 +73,10 @@ fn page(
             (!found.selectors.is_empty())
                 .then(|| ("Selectors", Cell::list(found.selectors.clone()))),
         ),
-        tables: tables(found, elsewhere),
+        tables: problem_table(&found.node_problems)
+            .into_iter()
+            .chain(tables(found, elsewhere))
+            .collect(),
         command: connection.command(&words),
         ..PageContent::default()
     }

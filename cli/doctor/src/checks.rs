@@ -15,6 +15,7 @@ mod issuer;
 mod kek_copies;
 mod limits;
 pub mod members;
+pub mod nodes;
 mod notices;
 mod quorum;
 mod replication;
@@ -71,7 +72,12 @@ pub fn check_cluster<'a>(
         findings.extend(cluster::cluster_findings(&status, now, &restart, key));
         findings.extend(members::member_findings(&status));
         findings.extend(audit_archive::finding(&status));
-        findings.extend(agents::findings(channel.clone(), &status, has_quorum, path, now).await);
+        // Both wait for a server that is down.
+        let (agents, nodes) = tokio::join!(
+            agents::findings(channel.clone(), &status, has_quorum, path, now),
+            nodes::findings(channel.clone()),
+        );
+        findings.extend(agents.into_iter().chain(nodes));
         if let Some(settings) = &status.settings {
             let scanned = entries::scan(channel.clone()).await;
             findings.extend(entries::ttl_finding(&scanned, settings));

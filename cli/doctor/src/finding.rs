@@ -12,7 +12,7 @@ use mintmark_client::failure::{Exit, Failure};
 use serde::Serialize;
 
 /// Findings that are the same on every server of a cluster.
-const CLUSTER_FINDING_IDS: [&str; 31] = [
+const CLUSTER_FINDING_IDS: &[&str] = &[
     "emergency",
     "split",
     "lost-commits",
@@ -26,6 +26,11 @@ const CLUSTER_FINDING_IDS: [&str; 31] = [
     "agents",
     "agent-names",
     "classical-agents",
+    "node-attestors",
+    "node-clocks",
+    "node-clones",
+    "node-responses",
+    "node-storage",
     "states",
     "backup",
     "backup-key",

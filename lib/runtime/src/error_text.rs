@@ -4,6 +4,12 @@
 
 use std::error::Error;
 
+use mintmark_identity::svid::x509::X509SvidError;
+use mintmark_identity::tls::PeerRejected;
+use rustls::CertificateError;
+
+const CLOCK_HINT: &str = "check this host's clock, and the peer's";
+
 /// The prefix of a stable error code, and the number of digits after it.
 const CODE_PREFIX_AND_DIGITS: (&str, usize) = ("MM-", 4);
 /// The separator between an error and its cause.
@@ -44,7 +50,26 @@ pub fn cause_lines(text: String, error: &dyn Error) -> Vec<String> {
         }
         source = cause.source();
     }
+    let mut chain = std::iter::successors(error.source(), |cause| (*cause).source());
+    if chain.any(is_outside_validity) && !lines.iter().any(|line| line.contains(CLOCK_HINT)) {
+        lines.push(CLOCK_HINT.to_owned());
+    }
     lines
+}
+
+/// Returns true if a TLS handshake failed because the peer's SVID has expired or is not valid yet.
+fn is_outside_validity(error: &(dyn Error + 'static)) -> bool {
+    // `io::Error::source` skips the wrapped error.
+    let wrapped = error.downcast_ref().and_then(std::io::Error::get_ref);
+    let tls = wrapped.map_or_else(|| error.downcast_ref(), |inner| inner.downcast_ref());
+    match tls {
+        Some(rustls::Error::InvalidCertificate(CertificateError::Expired)) => true,
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) => matches!(
+            other.0.downcast_ref(),
+            Some(PeerRejected::Svid(X509SvidError::NotYetValid { .. }))
+        ),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ use crate::{
     local_api::{LocalApiState, StreamLimiter},
     log_check::{AuditLogCheckQueue, AuditLogChecker, PendingAuditLogChecks},
     metrics::Metrics,
+    node_report::NodeReporter,
     pinning::PinnedTrustDomainKey,
     remote_issuer::RemoteIssuer,
     rotation::SvidRotation,
@@ -81,6 +82,12 @@ impl AgentContext {
             metrics: Arc::clone(&metrics),
         });
         let surface = LocalApiState {
+            node_reporter: NodeReporter::new(
+                &*host.entropy,
+                opened.pinned_trust_domain_key.server_clock.clone(),
+                Arc::clone(&workload_attestors.recent_problem),
+                opened.storage.watch(),
+            ),
             host: host.clone(),
             cache: cache.clone(),
             jwt_svid_cache: JwtSvidCache::new(config.limits.jwt_svids),
@@ -149,6 +156,7 @@ impl AgentContext {
             pinned_trust_domain_key: pinning.clone(),
             last_statement_sent_epoch: 0,
             last_resync_at: None,
+            node_reporter: self.local_api.node_reporter.clone(),
             server_refusal: self.server_refusal.clone(),
             rotation_waker: rotation_waker.clone(),
             connected: Arc::clone(&self.connected),

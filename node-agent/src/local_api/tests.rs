@@ -151,6 +151,12 @@ impl Scene {
         let mut state = state(vec![app.clone()]);
         put_svid(&mut state, cached_svid(&app, 100, 500, 1_100));
         let surface = LocalApiState {
+            node_reporter: NodeReporter::new(
+                &*host.entropy,
+                crate::server_clock::ServerClock::new(Arc::clone(&host.clock)),
+                Arc::default(),
+                tokio::sync::watch::channel(None).1,
+            ),
             host,
             cache: AgentCache::new(state),
             jwt_svid_cache: JwtSvidCache::new(1),

@@ -14,7 +14,7 @@ use mintmark_identity::{
     bundle::BundleSet,
     clock::Timestamp,
     spiffe_id::SpiffeId,
-    svid::jwt::{Audience, verify_jwt_svid},
+    svid::jwt::{Audience, JwtSvidError, verify_jwt_svid},
 };
 use mintmark_proto::spiffe::workload::{
     Jwtsvid, JwtsvidRequest, JwtsvidResponse, ValidateJwtsvidRequest, ValidateJwtsvidResponse,
@@ -291,7 +291,7 @@ fn no_token(
     {
         tracing::warn!(%error, %spiffe_id, %entry_id, "no JWT-SVID issued");
     }
-    grpc_status::svid_not_ready(&text)
+    local_api.explain_clock(grpc_status::svid_not_ready(&text))
 }
 
 /// Validates a `ValidateJWTSVIDRequest`.
@@ -329,7 +329,14 @@ pub fn validate_jwt_svid(
     let verified =
         verify_jwt_svid(token, audience, &visible, local_api.now(), LEEWAY).map_err(|error| {
             let text = error.to_string();
-            grpc_status::status_with_code(Code::InvalidArgument, code::TOKEN_INVALID, &text)
+            let status =
+                grpc_status::status_with_code(Code::InvalidArgument, code::TOKEN_INVALID, &text);
+            match error {
+                JwtSvidError::Expired { .. } | JwtSvidError::NotYetValid { .. } => {
+                    local_api.explain_clock(status)
+                }
+                _ => status,
+            }
         })?;
     let foreign = !verified.spiffe_id.is_member_of(&state.trust_domain);
     let mut claims = verified.claims;

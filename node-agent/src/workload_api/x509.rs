@@ -48,6 +48,10 @@ impl MessageRenderer for X509SvidsRenderer {
         }))
     }
 
+    fn size(message: &Self::Message) -> usize {
+        prost::Message::encoded_len(message)
+    }
+
     fn needs_svids(&self) -> bool {
         true
     }

@@ -1017,7 +1017,10 @@ fn message(body: server_message::Body) -> Result<pb::ServerMessage, Status> {
 }
 
 fn heartbeat() -> Result<pb::ServerMessage, Status> {
-    let heartbeat = pb::Heartbeat { interval_ms: 3_000 };
+    let heartbeat = pb::Heartbeat {
+        interval_ms: 3_000,
+        ..Default::default()
+    };
     message(server_message::Body::Heartbeat(heartbeat))
 }
 

@@ -101,7 +101,7 @@ pub struct ResumeResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AgentMessage {
-    #[prost(oneof = "agent_message::Body", tags = "1, 2")]
+    #[prost(oneof = "agent_message::Body", tags = "1, 2, 30")]
     pub body: ::core::option::Option<agent_message::Body>,
 }
 /// Nested message and enum types in `AgentMessage`.
@@ -152,7 +152,35 @@ pub mod agent_message {
         Begin(Begin),
         #[prost(message, tag = "2")]
         Acknowledge(Acknowledge),
+        /// only after a heartbeat with `accepts_reports`, and then whenever `health` changes
+        #[prost(message, tag = "30")]
+        Report(super::NodeReport),
     }
+}
+/// For operators only. Servers keep reports in memory, and base no decision on them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeReport {
+    /// random, and drawn at each start, so that it differs between the copies of a node
+    #[prost(fixed64, tag = "1")]
+    pub process_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub uptime_ms: u64,
+    #[prost(message, optional, tag = "3")]
+    pub health: ::core::option::Option<NodeHealth>,
+}
+/// A node's problems, as its agent describes them. An empty text means no problem.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeHealth {
+    /// positive: ahead of the servers; absent: not measured
+    #[prost(sint64, optional, tag = "1")]
+    pub clock_offset_seconds: ::core::option::Option<i64>,
+    #[prost(string, tag = "2")]
+    pub attestor_problem: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub storage_problem: ::prost::alloc::string::String,
+    /// a Workload API response exceeds the default limit of gRPC clients
+    #[prost(string, tag = "4")]
+    pub response_size_problem: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
@@ -186,6 +214,12 @@ pub struct Fresh {}
 pub struct Heartbeat {
     #[prost(uint32, tag = "1")]
     pub interval_ms: u32,
+    /// the server's wall clock; 0 while the server is stale, or from release 0.5
+    #[prost(int64, tag = "30")]
+    pub time_ms: i64,
+    /// servers of release 0.5 close the stream if they receive a report
+    #[prost(bool, tag = "31")]
+    pub accepts_reports: bool,
 }
 /// The changes for this agent since the last update, or its complete state.
 #[derive(Clone, PartialEq, ::prost::Message)]

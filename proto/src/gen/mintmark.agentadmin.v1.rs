@@ -43,6 +43,9 @@ pub struct Status {
     /// agents on other nodes that joined with one of these names
     #[prost(string, repeated, tag = "18")]
     pub namesakes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// absent: an older release
+    #[prost(message, optional, tag = "30")]
+    pub health: ::core::option::Option<super::super::agent::v1::NodeHealth>,
     /// configured brokers whose SPIFFE ID matches no entry of this agent
     #[prost(string, repeated, tag = "210")]
     pub unregistered_brokers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -97,6 +100,8 @@ pub struct ExplainResponse {
     pub last_update_ms: i64,
     #[prost(bool, tag = "7")]
     pub connected: bool,
+    #[prost(message, optional, tag = "30")]
+    pub health: ::core::option::Option<super::super::agent::v1::NodeHealth>,
 }
 /// A selector that could not be discovered, with the reason.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1011,6 +1011,33 @@ pub struct AgentSight {
     /// authenticates with an ML-DSA SVID
     #[prost(bool, tag = "320")]
     pub post_quantum: bool,
+    /// the agent's last report, if any
+    #[prost(message, optional, tag = "30")]
+    pub health: ::core::option::Option<super::super::agent::v1::NodeHealth>,
+    /// if several processes use this identity: the host name of each, or ""
+    #[prost(string, repeated, tag = "31")]
+    pub clone_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// only between servers, which derive the two fields above from it
+    #[prost(message, repeated, tag = "32")]
+    pub processes: ::prost::alloc::vec::Vec<AgentProcess>,
+}
+/// One server's record of a process that used an agent's identity. Times are ages, so that no wall clock affects them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentProcess {
+    /// absent: a process that tries to resume with a superseded key
+    #[prost(fixed64, optional, tag = "1")]
+    pub process_id: ::core::option::Option<u64>,
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub started_ms_ago: u64,
+    /// the last time at which it was certainly running
+    #[prost(uint64, tag = "4")]
+    pub alive_ms_ago: u64,
+    #[prost(bool, tag = "5")]
+    pub connected: bool,
+    #[prost(message, optional, tag = "6")]
+    pub health: ::core::option::Option<super::super::agent::v1::NodeHealth>,
 }
 /// Another agent that joined with the same name, and whose SVID is valid.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1256,6 +1283,9 @@ pub struct FindAgentsRequest {
     /// also list polling agents, whatever the state
     #[prost(bool, tag = "6")]
     pub with_polling: bool,
+    /// only cloned nodes, and nodes that report a problem; release 0.5 ignores it
+    #[prost(bool, tag = "30")]
+    pub only_with_problems: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FoundAgent {

@@ -44,6 +44,11 @@ impl UnrecordedAgentSvid {
         svid.spiffe_id.is_agent().then_some(shown)
     }
 
+    #[must_use]
+    pub fn is_for(&self, agent: &SpiffeId) -> bool {
+        self.0.agent_id == agent.as_str()
+    }
+
     /// Verifies a possibly expired chain as of its issuance time. `vouched_authorities` are lost authorities from a
     /// statement signed by the trust-domain key. Returns `None` if the chain does not verify or is not for
     /// `proven_spki`.

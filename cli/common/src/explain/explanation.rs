@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::cluster::v1 as cluster;
 use mintmark_proto::mintmark::state::v1 as state;
 use serde::Serialize;
 
-use super::unavailable_nodes::describe_unavailable;
+use super::unavailable_nodes::{describe_problems, describe_unavailable};
 use crate::local_selectors::join_reasons;
 use crate::selector_typos::describe_problem;
 
@@ -27,6 +27,9 @@ pub struct Explanation {
     pub matches: Vec<MatchingEntry>,
     pub near: Vec<NearMatchEntry>,
     pub registered: Vec<RegisteredEntry>,
+    /// The problems of this node, and of the other nodes that serve a matching entry.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub node_problems: Vec<String>,
     /// Whether the server stopped before it had examined all candidates.
     truncated: bool,
     /// Whether the query is node-independent, in which case the output must not refer to a specific node.
@@ -240,6 +243,7 @@ impl Explanation {
     ) {
         self.server_asked = true;
         self.truncated = response.truncated;
+        self.node_problems.extend(describe_problems(located));
         self.registered = response
             .matches
             .iter()
@@ -270,6 +274,10 @@ impl Explanation {
     ) {
         self.agent.clone_from(&response.agent_id);
         self.agent_connected = response.connected;
+        let problems = response.health.iter().flat_map(|health| health.problems());
+        self.node_problems = problems
+            .map(|(_, text)| format!("this node: {text}"))
+            .collect();
         self.last_update =
             (response.last_update_ms > 0).then(|| format_unix_millis(response.last_update_ms));
         self.selectors = selector_texts(&response.selectors);
@@ -402,9 +410,12 @@ impl Explanation {
 
     /// Returns a short form that fits a small screen: the process's selectors and the closest entries.
     pub fn summary_fields(&self) -> Vec<(&'static str, String)> {
+        let problems = ("problems", first(&self.node_problems, 3, Clone::clone));
         if self.is_for_any_machine {
             let near = first(&self.registered, 5, RegisteredEntry::difference);
-            return vec![("verdict", self.verdict.clone()), ("entries", near)];
+            let mut fields = vec![("verdict", self.verdict.clone()), ("entries", near)];
+            fields.extend((!self.node_problems.is_empty()).then_some(problems));
+            return fields;
         }
         let is_told = |id: &str| {
             let mut known = self.matches.iter().map(|one| &one.entry_id);
@@ -420,6 +431,7 @@ impl Explanation {
                     false => "disconnected from all servers".to_owned(),
                 },
             ),
+            problems,
             ("selectors", self.usual_selectors()),
             ("matches", first(&self.matches, 3, MatchingEntry::line)),
             ("nearly", first(&self.near, 2, NearMatchEntry::line)),
@@ -463,6 +475,7 @@ impl Explanation {
             ));
         }
         let blocks = [
+            ("problems", self.node_problems.join("\n")),
             (
                 "not readable",
                 lines(&self.unreadable, |u| {

@@ -1,4 +1,4 @@
-//! Finds the nodes that match an entry's parent, but are banned or offline.
+//! Finds the nodes that match an entry's parent, but are banned, offline or unhealthy.
 
 use std::collections::BTreeSet;
 
@@ -6,11 +6,9 @@ use mintmark_client::context::ClientContext;
 use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
-use mintmark_proto::mintmark::cluster::v1::{
-    AgentSight, LocateAgentsRequest, LocateAgentsResponse,
-};
+use mintmark_proto::mintmark::cluster::v1::{LocateAgentsRequest, LocateAgentsResponse};
 
-use crate::agent_presence::{format_last_seen, format_node_names, strip_trust_domain};
+use crate::agent_presence::{format_last_seen, node_name, strip_trust_domain};
 
 /// Looks up the nodes of the entries that match fully. A failure only makes the explanation less detailed.
 pub(super) async fn locate_nodes(
@@ -62,9 +60,10 @@ pub(super) fn describe_unavailable(found: &Match, located: &LocateAgentsResponse
     banned.chain(offline).collect()
 }
 
-fn node_name(sight: &AgentSight) -> String {
-    match sight.names.is_empty() {
-        true => strip_trust_domain(&sight.agent_id).to_owned(),
-        false => format_node_names(sight),
-    }
+/// Describes each problem of the located nodes.
+pub(super) fn describe_problems(located: &LocateAgentsResponse) -> impl Iterator<Item = String> {
+    located.agents.iter().flat_map(|agent| {
+        let problems = agent.problems().into_iter();
+        problems.map(|(_, text)| format!("{}: {text}", node_name(agent)))
+    })
 }

@@ -2,9 +2,11 @@
 
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_doctor::checks::daemon::release_finding;
+use mintmark_doctor::checks::nodes;
 use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agentadmin::v1::Status;
+use mintmark_proto::node_health::NodeProblemKind;
 use node_agent::attestation::NodeAttestor;
 
 /// Returns all findings for an agent. `restart_command` is used in the advice.
@@ -14,9 +16,18 @@ pub fn agent_findings(status: &Status, now: Timestamp, restart_command: &str) ->
         svid(status, now),
         release_finding(DaemonRole::Agent, &status.version, restart_command),
     ];
+    findings.extend(health_findings(status));
     findings.extend(unregistered_broker(status));
     findings.extend(attestation_problem(status));
     findings
+}
+
+/// Reports the problems that have no more detailed check on the node.
+fn health_findings(status: &Status) -> impl Iterator<Item = Finding> {
+    let problems = status.health.iter().flat_map(|health| health.problems());
+    problems
+        .filter(|(kind, _)| *kind != NodeProblemKind::Attestor)
+        .map(|(kind, what)| nodes::finding(kind, what))
 }
 
 /// Reports a dependency that failed when the agent last needed it for a workload.
@@ -27,7 +38,7 @@ fn attestation_problem(status: &Status) -> Option<Finding> {
         Severity::Warning,
         format!("the agent {problem}"),
     )
-    .with_reason(super::workloads::OUTAGE_EFFECT)
+    .with_reason(nodes::ATTESTOR_OUTAGE_EFFECT)
     .fix("restore this dependency, but leave the agent running: a restart closes the open streams");
     Some(finding)
 }

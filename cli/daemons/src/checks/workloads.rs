@@ -2,13 +2,11 @@
 //! reachable. The checks use the agent's own code and configuration.
 
 use mintmark_cli_common::context::Context;
+use mintmark_doctor::checks::nodes::ATTESTOR_OUTAGE_EFFECT;
 use mintmark_doctor::finding::{Finding, Severity};
 use node_agent::Config;
 use node_agent::workload::WorkloadAttestors;
 use node_agent::workload::attestor::AttestorDependency;
-
-pub(super) const OUTAGE_EFFECT: &str =
-    "open streams keep their identities, but new callers that may need these selectors get none";
 
 /// Returns one finding per attestor that depends on an external service.
 pub async fn check_attestor_dependencies(config: &Config, context: &Context) -> Vec<Finding> {
@@ -21,7 +19,7 @@ fn finding(source: AttestorDependency) -> Finding {
     let finding = match source.problem {
         None => Finding::ok(source.kind, format!("{} is reachable", source.name)),
         Some(problem) => Finding::new(source.kind, Severity::Critical, problem.description)
-            .with_reason(OUTAGE_EFFECT)
+            .with_reason(ATTESTOR_OUTAGE_EFFECT)
             .fix(problem.advice),
     };
     finding.about("agent")

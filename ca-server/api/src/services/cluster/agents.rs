@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use mintmark_access::{Caller, Permit, ScopedState};
+use mintmark_fanout::node_reports::summarize_processes;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
@@ -85,7 +86,14 @@ pub(super) async fn find_agents(
         *count += 1;
         let is_wanted = [state, AgentState::Unspecified].contains(&request.state())
             || request.with_polling && state == AgentState::Polling;
-        if is_wanted && one.position > page.after {
+        let has_problems = || {
+            state != AgentState::Banned
+                && live
+                    .get(&one.id)
+                    .is_some_and(|sight| !sight.problems().is_empty())
+        };
+        if is_wanted && one.position > page.after && (!request.only_with_problems || has_problems())
+        {
             listed.push((one, state));
         }
     }
@@ -205,8 +213,10 @@ async fn live_presence(
         for sight in sights {
             let known = live.entry(sight.agent_id.clone()).or_default();
             merge(known, Some(&sight));
+            known.processes.extend(sight.processes);
         }
     }
+    live.values_mut().for_each(summarize_processes);
     let silent = guard.consensus.read(|state| {
         let servers = silent.iter().filter_map(|node| state.server(*node));
         servers.map(|server| server.name.clone()).collect()
@@ -217,6 +227,8 @@ async fn live_presence(
 fn merge(agent: &mut wire::AgentSight, live: Option<&wire::AgentSight>) {
     let Some(live) = live else { return };
     agent.connected |= live.connected;
+    agent.health.clone_from(&live.health);
+    agent.clone_hosts.clone_from(&live.clone_hosts);
     agent.last_seen_ms = agent.last_seen_ms.max(live.last_seen_ms);
     // The host in the replicated state lags slightly behind, so prefer the live value.
     if !live.host.is_empty() {
@@ -243,6 +255,7 @@ fn recorded(view: &ScopedState<'_>, id: &SpiffeId, now: Timestamp) -> Option<wir
         streams: node.streams,
         post_quantum: node.post_quantum,
         namesakes: namesakes.take(NAMES_MAX).collect(),
+        ..wire::AgentSight::default()
     })
 }
 

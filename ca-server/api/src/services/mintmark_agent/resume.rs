@@ -170,15 +170,21 @@ impl MintmarkAgentService {
             let lost = |state: &State| {
                 UnrecordedAgentSvid::from_chain(chain, spki, &vouched.authorities, state)
             };
-            let is_back = match self.guard.consensus.read(lost) {
+            let lost = self.guard.consensus.read(lost);
+            let was_own_key = lost.as_ref().is_some_and(|svid| svid.is_for(&agent));
+            let is_back = match lost {
                 Some(lost) => self.guard.readmit_agent(lost).await?,
                 None => false,
             };
             if !is_back {
+                if was_own_key && matches!(refused, ApiError::InvalidResumeProof(_)) {
+                    self.push_streams.record_superseded_key(&agent);
+                }
                 return Err(self.guard.error_for_possibly_lost_agent(&agent, refused));
             }
             record().await?;
         }
+        self.push_streams.record_resumption(&agent);
         let asked = self
             .svid_requests
             .issue_first_agent_svid(permit, agent, csr);

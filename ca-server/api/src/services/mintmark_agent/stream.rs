@@ -16,6 +16,7 @@ use mintmark_fanout::update::{
 use mintmark_fanout::{PushStreams, STALENESS_CHECK_INTERVAL, StreamSubscription};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agent::v1 as wire;
+use mintmark_proto::mintmark::agent::v1::agent_message::{Acknowledge, Body as AgentBody};
 use mintmark_proto::mintmark::agent::v1::server_message::Body;
 use mintmark_queries::entry_delta::entry_count_of_agent;
 use mintmark_runtime::sleep::sleep_until_or_forever;
@@ -62,7 +63,8 @@ pub fn serve_push_stream(
     Box::pin(try_stream! {
         let (mut session, mut outgoing) = opening.await?;
         loop {
-            if !outgoing.is_empty() {
+            // A busy stream needs heartbeats too, because they carry the time and prompt the agent's reports.
+            if matches!(outgoing.last(), Some(Body::Heartbeat(_))) {
                 session.schedule_heartbeat();
             }
             for body in outgoing {
@@ -72,7 +74,7 @@ pub fn serve_push_stream(
             session.large_update = None;
             outgoing = match session.wait().await? {
                 Wake::Change => Box::pin(session.next_messages()).await?,
-                Wake::Heartbeat => vec![heartbeat()],
+                Wake::Heartbeat => vec![session.heartbeat()],
                 Wake::End => break,
             };
         }
@@ -151,7 +153,7 @@ impl Session {
         };
         let mut outgoing = session.messages_for(read)?;
         if session.begin.wants_heartbeats && !session.is_finished {
-            outgoing.push(heartbeat());
+            outgoing.push(session.heartbeat());
         }
         Ok((session, outgoing))
     }
@@ -177,6 +179,16 @@ impl Session {
         admitted.map_err(|_| self.guard.admission.shed(1).into())
     }
 
+    fn heartbeat(&self) -> Body {
+        // A server whose own clock is wrong reports itself as stale.
+        let now = (!self.told_stale).then(|| self.guard.host.clock.now());
+        Body::Heartbeat(wire::Heartbeat {
+            interval_ms: HEARTBEAT_INTERVAL_MS,
+            time_ms: now.map_or(0, Timestamp::unix_millis),
+            accepts_reports: true,
+        })
+    }
+
     fn schedule_heartbeat(&mut self) {
         let now_ms = self.guard.host.clock.now().unix_millis().unsigned_abs();
         let delay_ms = u64::from(HEARTBEAT_INTERVAL_MS) - now_ms % HEARTBEAT_ALIGNMENT_MS;
@@ -184,7 +196,7 @@ impl Session {
         self.heartbeat_at = self.begin.wants_heartbeats.then_some(at);
     }
 
-    /// Records acknowledgements until there is something to send, or the stream ends.
+    /// Records acknowledgements and reports until there is something to send, or the stream ends.
     async fn wait(&mut self) -> Result<Wake, Status> {
         while !self.is_finished {
             let incoming = tokio::select! {
@@ -196,7 +208,18 @@ impl Session {
                 incoming = self.messages.next() => incoming.transpose()?,
             };
             let Some(message) = incoming else { break };
-            self.record_acknowledgement(message)?;
+            match &message.body {
+                Some(AgentBody::Acknowledge(acknowledge)) => {
+                    self.record_acknowledgement(acknowledge)
+                }
+                Some(AgentBody::Report(report)) => self
+                    .subscription
+                    .record_report(host_name(&self.begin), report),
+                Some(AgentBody::Begin(_)) | None => Err(ApiError::invalid(
+                    "body",
+                    "is an unexpected or unknown message",
+                ))?,
+            }
             // The turn may have started on the agent's previous stream.
             if self.told.set_turn(self.subscription.has_turn()) {
                 return Ok(Wake::Change);
@@ -205,13 +228,7 @@ impl Session {
         Ok(Wake::End)
     }
 
-    fn record_acknowledgement(&self, message: wire::AgentMessage) -> Result<(), ApiError> {
-        let Some(wire::agent_message::Body::Acknowledge(acknowledge)) = message.body else {
-            return Err(ApiError::invalid(
-                "body",
-                "is an unexpected or unknown message",
-            ));
-        };
+    fn record_acknowledgement(&self, acknowledge: &Acknowledge) {
         let position = acknowledge.position.as_ref().map(position_from_wire);
         let served = ServedVersion {
             bundle_sequence: acknowledge.bundle_sequence,
@@ -222,9 +239,8 @@ impl Session {
         queue.record_from_stream(&self.agent.id, served, &self.begin);
         // Agents of release 0.4, which ask for no heartbeats, neither report their size nor finish a turn promptly.
         if self.begin.wants_heartbeats {
-            self.subscription.record_renewals(&acknowledge);
+            self.subscription.record_renewals(acknowledge);
         }
-        Ok(())
     }
 
     async fn next_messages(&mut self) -> Result<Outgoing, ApiError> {
@@ -317,8 +333,7 @@ async fn begin(
     guard: &RequestGuard,
 ) -> Result<wire::agent_message::Begin, Status> {
     let first = messages.next().await.transpose()?;
-    let Some(wire::agent_message::Body::Begin(begin)) = first.and_then(|message| message.body)
-    else {
+    let Some(AgentBody::Begin(begin)) = first.and_then(|message| message.body) else {
         return Err(ApiError::invalid("begin", "must be the first message").into());
     };
     let is_other = |state: &State| has_conflicting_epoch(&begin, state);
@@ -326,12 +341,6 @@ async fn begin(
         true => Err(ApiError::ServerBehind.into()),
         false => Ok(begin),
     }
-}
-
-fn heartbeat() -> Body {
-    Body::Heartbeat(wire::Heartbeat {
-        interval_ms: HEARTBEAT_INTERVAL_MS,
-    })
 }
 
 fn message(body: Body) -> wire::ServerMessage {

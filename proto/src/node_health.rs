@@ -1,0 +1,113 @@
+//! Decides which parts of a node's health report are problems, and describes them for operators.
+
+use std::time::Duration;
+
+use mintmark_identity::validity::{DurationText, SVID_BACKDATE};
+
+use crate::mintmark::agent::v1::NodeHealth;
+use crate::mintmark::cluster::v1::AgentSight;
+
+/// Maximum length of each text in a report.
+const TEXT_BYTES_MAX: usize = 400;
+/// A node whose clock is slower than this rejects certificates that were just issued.
+const CLOCK_OFFSET_MAX: Duration = SVID_BACKDATE;
+
+/// The kinds of problem that a node can have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodeProblemKind {
+    /// Its clock differs from the servers'.
+    Clock,
+    /// A workload attestor has stalled or failed.
+    Attestor,
+    /// The agent cannot save its state.
+    Storage,
+    /// A Workload API response is too large for most clients.
+    ResponseSize,
+    /// Several agents use its identity.
+    Cloned,
+}
+
+/// A problem and its description.
+pub type NodeProblem = (NodeProblemKind, String);
+
+/// Describes a clock offset, unless it is harmless.
+#[must_use]
+pub fn clock_problem(offset_seconds: i64) -> Option<String> {
+    let offset = Duration::from_secs(offset_seconds.unsigned_abs());
+    let direction = if offset_seconds > 0 {
+        "ahead of"
+    } else {
+        "behind"
+    };
+    (offset > CLOCK_OFFSET_MAX).then(|| {
+        format!(
+            "the node's clock is {} {direction} the servers",
+            DurationText(offset)
+        )
+    })
+}
+
+impl NodeHealth {
+    /// Truncates the texts, and replaces everything but printable ASCII, so that they cannot affect a terminal.
+    #[must_use]
+    pub fn sanitized(&self) -> Self {
+        let sanitize = |text: &str| {
+            let printable = text.chars().map(|c| {
+                if c == ' ' || c.is_ascii_graphic() {
+                    c
+                } else {
+                    '?'
+                }
+            });
+            printable.take(TEXT_BYTES_MAX).collect()
+        };
+        Self {
+            clock_offset_seconds: self.clock_offset_seconds,
+            attestor_problem: sanitize(&self.attestor_problem),
+            storage_problem: sanitize(&self.storage_problem),
+            response_size_problem: sanitize(&self.response_size_problem),
+        }
+    }
+
+    /// Lists the problems in this report. The agent's own texts are quoted, because a node can send any text.
+    #[must_use]
+    pub fn problems(&self) -> Vec<NodeProblem> {
+        let clock = self.clock_offset_seconds.and_then(clock_problem);
+        let mut problems = Vec::from_iter(clock.map(|text| (NodeProblemKind::Clock, text)));
+        for (kind, text) in [
+            (NodeProblemKind::Attestor, &self.attestor_problem),
+            (NodeProblemKind::Storage, &self.storage_problem),
+            (NodeProblemKind::ResponseSize, &self.response_size_problem),
+        ] {
+            if !text.is_empty() {
+                problems.push((kind, format!("the agent reports {text:?}")));
+            }
+        }
+        problems
+    }
+}
+
+impl AgentSight {
+    /// Lists the problems that the agent last reported, and those that the servers have observed.
+    #[must_use]
+    pub fn problems(&self) -> Vec<NodeProblem> {
+        let mut problems = Vec::from_iter(self.health.iter().flat_map(NodeHealth::problems));
+        if !self.connected {
+            for (_, text) in &mut problems {
+                text.push_str(" (last report before it went offline)");
+            }
+        }
+        if !self.clone_hosts.is_empty() {
+            let hosts = self.clone_hosts.iter().map(|host| match host.as_str() {
+                "" => "an unknown host",
+                host => host,
+            });
+            let hosts = Vec::from_iter(hosts).join(" and ");
+            problems.push((
+                NodeProblemKind::Cloned,
+                format!("the node is cloned: agents on {hosts} use its identity"),
+            ));
+        }
+        problems
+    }
+}
