@@ -102,6 +102,25 @@ fn the_overview_summarizes_the_cluster_and_leads_to_agents_and_entries() {
 }
 
 #[test]
+fn the_audit_page_names_tokens_and_nodes_instead_of_showing_hashes() {
+    let dev = DevCluster::start(&[]);
+    assert!(
+        dev.command(&["token", "server"])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    let ui = UiPage::open(dev.command(&["ui"]));
+    let page = page_with(&ui, "changes", "server token: grants all CA keys");
+    assert!(page.contains("join token for /"), "{page}");
+    let texts = page.split('>').filter_map(|rest| rest.split('<').next());
+    for run in texts.flat_map(|text| text.split(|c: char| !c.is_ascii_hexdigit())) {
+        assert!(run.len() < 32, "{run}");
+    }
+}
+
+#[test]
 fn lists_are_sorted_and_filtered_like_the_pages_of_the_console() {
     let dev = DevCluster::start(&[]);
     for (path, hint) in [

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use futures_util::future::try_join_all;
+use mintmark_cli_common::short_ids::shorten_ids;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
@@ -17,8 +18,9 @@ use mintmark_verifier::server::{audit_client, fetch_log_info};
 use tonic::transport::Channel;
 
 use super::event_filter::{ACTOR_LABELS, Directory, command_arguments};
+use super::event_names::EventNames;
 use super::operator::{OperatorConnection, OperatorNames, operator_name};
-use super::page_content::{Field, PageContent, Query, event_url, page_url, short_id, subject_url};
+use super::page_content::{Field, PageContent, Query, event_url, page_url, short_id};
 
 /// Number of events per page.
 const PAGE_SIZE: usize = 50;
@@ -40,7 +42,7 @@ pub const FIELDS: &[Field] = &[
 pub struct Events {
     pub leaves: Vec<Leaf>,
     pub has_more: bool,
-    names: OperatorNames,
+    names: EventNames,
     /// The search that found the most events.
     search: SearchRequest,
 }
@@ -76,9 +78,9 @@ impl Events {
         let has_more = leaves.len() > limit;
         leaves.truncate(limit);
         Ok(Self {
+            names: EventNames::fetch(channel, directory.operators, &leaves).await,
             leaves,
             has_more,
-            names: directory.operators,
             search,
         })
     }
@@ -93,8 +95,8 @@ impl Events {
             }
             vec![
                 action,
-                subject_cell(leaf, &self.names),
-                actor_cell(&leaf.actor, &self.names),
+                self.names.subject_cell(leaf),
+                self.names.actor_cell(&leaf.actor),
                 Cell::from(time),
                 Cell::from(leaf.index.to_string()).with_link(event_url(leaf.index)),
             ]
@@ -216,29 +218,19 @@ pub async fn run_search(
     Ok(leaves)
 }
 
-/// Renders an event's subject as a link to its page.
-pub fn subject_cell(leaf: &Leaf, names: &OperatorNames) -> Cell {
-    let identity = leaf.entry.as_ref().map(|entry| &entry.spiffe_id);
-    let subject = identity
-        .filter(|id| !id.is_empty())
-        .unwrap_or(&leaf.subject);
-    match operator_name(subject, names) {
-        Some(name) => {
-            Cell::from(name.as_str()).with_link(page_url("changes", &[("about", subject)]))
-        }
-        None => Cell::from(short_id(subject)).with_link(subject_url(subject)),
-    }
-}
-
 /// Renders an actor's name as a link to the actor's events.
 pub fn actor_cell(actor: &str, names: &OperatorNames) -> Cell {
     let label = ACTOR_LABELS.into_iter().find(|(name, _)| *name == actor);
     let name = match (label, operator_name(actor, names)) {
         (Some((_, label)), _) => label.to_owned(),
         (None, Some(name)) => name.clone(),
-        (None, None) => short_id(actor),
+        (None, None) => shorten_ids(&short_id(actor)),
     };
-    Cell::from(name).with_link(page_url("changes", &[("actor", actor), ("issued", "yes")]))
+    Cell::from(name).with_link(actor_url(actor))
+}
+
+pub fn actor_url(actor: &str) -> String {
+    page_url("changes", &[("actor", actor), ("issued", "yes")])
 }
 
 #[cfg(test)]
@@ -265,7 +257,7 @@ mod tests {
             (
                 operator.as_str(),
                 &BTreeMap::new(),
-                short_id(&operator).as_str(),
+                "/mintmark/operator/…89abcdef",
             ),
             ("local", &names, "local administrator"),
         ] {

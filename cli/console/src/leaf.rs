@@ -18,8 +18,8 @@ use mintmark_verifier::server::audit_client;
 use serde_json::Value;
 use tonic::transport::Channel;
 
-use super::changes::{actor_cell, subject_cell};
-use super::operator::{OperatorConnection, OperatorNames};
+use super::event_names::EventNames;
+use super::operator::OperatorConnection;
 use super::page_content::{
     PageContent, Query, agent_url, entry_url, page_url, short_id, subject_url,
 };
@@ -36,6 +36,7 @@ pub async fn show_leaf(
         connection.operator_names(channel)
     );
     let leaf = leaf?;
+    let names = EventNames::fetch(channel, names, std::slice::from_ref(&leaf)).await;
     let bytes = logged_bytes(&leaf);
     let (facts, changes) = (facts(&leaf, &names), change_table(&leaf));
     let title = format!("Event {number}: {}", leaf.action);
@@ -85,7 +86,7 @@ pub async fn show_leaf(
 }
 
 /// Links the event to the objects that it references.
-fn facts(leaf: &wire::Leaf, names: &OperatorNames) -> Vec<(&'static str, Cell)> {
+fn facts(leaf: &wire::Leaf, names: &EventNames) -> Vec<(&'static str, Cell)> {
     let entry = leaf.entry.clone().unwrap_or_default();
     let issuance = leaf.issuance.clone().unwrap_or_default();
     let entry_id = match leaf.entry {
@@ -96,8 +97,8 @@ fn facts(leaf: &wire::Leaf, names: &OperatorNames) -> Vec<(&'static str, Cell)> 
     let path = |id: &str, url: fn(&str) -> String| Cell::from(short_id(id)).with_link(url(id));
     vec![
         ("Time", Cell::from(time).with_note(time.to_string())),
-        ("Actor", actor_cell(&leaf.actor, names)),
-        ("Subject", subject_cell(leaf, names)),
+        ("Actor", names.actor_cell(&leaf.actor)),
+        ("Subject", names.subject_cell(leaf)),
         ("Reason", leaf.reason.as_str().into()),
         ("Entry", Cell::code(entry_id).with_link(entry_url(entry_id))),
         ("Parent", path(&entry.parent_id, subject_url)),

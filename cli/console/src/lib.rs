@@ -15,6 +15,7 @@ mod cluster;
 mod document;
 mod entry;
 mod event_filter;
+mod event_names;
 mod expiring;
 mod findings;
 mod identities;

@@ -81,6 +81,8 @@ pub const FORMAT_FUTURE_NODES: u32 = 8;
 
 /// First format in which federations and approval requests accept a bundle as large as the cluster's own can be.
 pub const FORMAT_LARGE_BUNDLES: u32 = 9;
+/// First format in which the audit event of every server token differs from that of a node's token.
+pub const FORMAT_SERVER_TOKEN_EVENTS: u32 = 9;
 
 /// Returns the earliest format that supports all the fields set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {

@@ -7,6 +7,9 @@ use sha2::{Digest as _, Sha256};
 /// The prefix of the token hash in the path of an agent that has not joined yet.
 pub const PENDING_AGENT_PREFIX: &str = "sha256-";
 
+/// The reason in the audit event that creates a token for a voting server.
+pub const SERVER_TOKEN_REASON: &str = "server";
+
 /// Method name of attestation by join token.
 pub const JOIN_TOKEN_METHOD: &str = "join_token";
 

@@ -19,6 +19,7 @@ use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, CommandResult, CreateJoinToken, Refusal};
 use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Selector, Snapshot};
 use mintmark_records::join_token::JOIN_TOKEN_PATH_PREFIX;
+use mintmark_records::join_token::SERVER_TOKEN_REASON;
 pub use mintmark_records::leaf::join_token_leaf_subject;
 use sha2::{Digest as _, Sha256};
 
@@ -27,7 +28,7 @@ use crate::agents::{AGENT_ID_SELECTOR, JOIN_TOKEN_METHOD, join_token_hash};
 use crate::audit::WITHHELD_TOKEN;
 use crate::cluster::servers::role_reason;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use crate::core::format::{FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
+use crate::core::format::{FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3, FORMAT_SERVER_TOKEN_EVENTS};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::core::snapshot::SnapshotError;
 use crate::governance::privilege::Assigner;
@@ -238,7 +239,7 @@ impl State {
         // Older releases drop the field, and every replica has to store the same token.
         token.non_voter &= self.format_version() >= FORMAT_NON_VOTERS;
         let leaf = Leaf {
-            reason: role_reason(token.non_voter),
+            reason: self.creation_reason(&token),
             ..leaf_with_subject(context, "token.create", join_token_leaf_subject(&hash))
         };
         self.tokens.put(hash, token);
@@ -247,6 +248,15 @@ impl State {
             items,
             ..CommandResult::default()
         })
+    }
+
+    fn creation_reason(&self, token: &JoinToken) -> String {
+        let is_for_voter = self.is_server_token(token) && !token.non_voter;
+        if is_for_voter && self.format_version() >= FORMAT_SERVER_TOKEN_EVENTS {
+            SERVER_TOKEN_REASON.to_owned()
+        } else {
+            role_reason(token.non_voter)
+        }
     }
 
     /// Checks that an operator with limited roles may create this token. The token must not map to a past, present or
