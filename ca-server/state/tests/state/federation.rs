@@ -16,6 +16,8 @@ use mintmark_proto::size_limits::BUNDLE_BYTES_MAX;
 use mintmark_state::testing::*;
 use mintmark_state::{Event, FEDERATED_DOMAINS_MAX, State};
 
+use crate::approvals::{ALICE, BOB, Place, needs, open};
+
 fn partner() -> TrustDomain {
     TrustDomain::parse("partner.test").unwrap()
 }
@@ -236,6 +238,30 @@ fn the_bundle_of_another_trust_domain_lets_nobody_in() {
     let obeyed = cluster.state.cluster_authorities().unwrap();
     let obeyed = &obeyed.bundle().x509;
     assert!(obeyed.iter().all(|anchor| anchor.certificate != *foreign));
+}
+
+#[test]
+fn the_largest_bundle_can_be_approved_since_format_9() {
+    let mut document = bundle(None, 2);
+    document.resize(BUNDLE_BYTES_MAX, b' ');
+    let action = || put("", document.clone(), Condition::Unspecified);
+    let mut earlier = Place::in_format(8, needs(1));
+    earlier
+        .cluster
+        .refuse(local_actor(), action(), Refusal::Limit);
+    earlier
+        .cluster
+        .refuse(earlier.actor(ALICE), open(1, action()), Refusal::Limit);
+
+    let mut place = Place::new(needs(1));
+    for request in 1..=16 {
+        place.ask(ALICE, request, action());
+    }
+    place
+        .cluster
+        .refuse(place.actor(ALICE), open(17, action()), Refusal::Limit);
+    place.approve(BOB, 1);
+    assert!(place.cluster.state.federated_bundle(&partner()).is_some());
 }
 
 #[test]
