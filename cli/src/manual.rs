@@ -47,6 +47,7 @@ const PAGES: &[(&str, &str)] = pages![
     "runbooks/maintenance",
     "runbooks/new-addresses",
     "runbooks/no-identity",
+    "runbooks/node-problems",
     "runbooks/replace-a-server",
     "runbooks/restore",
     "runbooks/reverted-disk",
