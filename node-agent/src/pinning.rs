@@ -1,14 +1,8 @@
 //! Pins the trust-domain key, and fetches signed statements when the agent has no bundle that can verify the servers.
 //!
-//! The pin is either configured or learned over a verified connection. A configured pin is never replaced by a learned
-//! pin, and the statement position never moves backward.
+//! [`PinStore`] decides which key is in force.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use mintmark_identity::{
     cluster_trust::ClusterAuthorities, statement::TrustDomainKeyPin, trust_domain::TrustDomain,
@@ -16,19 +10,16 @@ use mintmark_identity::{
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse};
 use mintmark_proto::statement::{self, StatementError, VerifiedStatement};
 use mintmark_runtime::{
-    Host,
-    disk::MODE_PUBLIC,
-    error_text,
+    Host, error_text,
     grpc::{ChannelOptions, DialTarget, create_channel},
     network::Address,
 };
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
-use self::saved_statement::SavedTrustStatement;
+use self::{pin_store::PinStore, saved_statement::SavedTrustStatement};
 use crate::{
-    code,
+    cache::state::AgentState,
     grpc_status::overload_delay,
     server_client::{CallFailure, OUTAGE_RETRY_MAX, ServerClient},
     server_clock::ServerClock,
@@ -37,6 +28,8 @@ use crate::{
 };
 
 mod first_bundle;
+mod pin_file;
+pub mod pin_store;
 mod saved_statement;
 mod statement_connection;
 
@@ -93,23 +86,13 @@ impl BundleRecheck {
     }
 }
 
-#[derive(Clone, Default, Serialize, Deserialize, PartialEq, Eq, Debug)]
-#[serde(deny_unknown_fields)]
-struct StoredPin {
-    trust_domain_key: Option<String>,
-    epoch: u64,
-    sequence: u64,
-}
-
-/// The pin and the last statement's position. Clones share state.
+/// Fetches statements and verifies them against the pin. Clones share state.
 #[derive(Clone, Debug)]
 pub struct PinnedTrustDomainKey {
     host: Host,
     trust_domain: TrustDomain,
-    file: PathBuf,
-    configured_pin: Option<TrustDomainKeyPin>,
+    pub pins: PinStore,
     unverified_tls: ClientTls,
-    known: Arc<Mutex<StoredPin>>,
     kept: SavedTrustStatement,
     /// Receives the time in each statement.
     pub server_clock: ServerClock,
@@ -121,37 +104,40 @@ impl PinnedTrustDomainKey {
     pub fn open(
         host: Host,
         trust_domain: TrustDomain,
-        file: PathBuf,
+        data_dir: &Path,
         pin_from_config: Option<TrustDomainKeyPin>,
         unverified_tls: ClientTls,
     ) -> Self {
-        let known = Arc::new(Mutex::new(read(&host, &file)));
-        let kept =
-            SavedTrustStatement::open(host.clone(), file.with_file_name("last-statement.pb"));
+        let pins = PinStore::open(
+            Arc::clone(&host.disk),
+            data_dir,
+            pin_from_config,
+            host.clock.now(),
+        );
+        let kept = SavedTrustStatement::open(host.clone(), data_dir.join("last-statement.pb"));
         Self {
             server_clock: ServerClock::new(Arc::clone(&host.clock)),
             host,
             trust_domain,
-            file,
-            configured_pin: pin_from_config,
+            pins,
             unverified_tls,
-            known,
             kept,
         }
-    }
-
-    fn known(&self) -> StoredPin {
-        self.known.lock().clone()
     }
 
     /// The pin, if one is known.
     #[must_use]
     pub fn pin(&self) -> Option<TrustDomainKeyPin> {
-        let learned = || {
-            let text = self.known().trust_domain_key?;
-            TrustDomainKeyPin::try_from(hex::decode(text).ok()?).ok()
-        };
-        self.configured_pin.or_else(learned)
+        self.pins.pin()
+    }
+
+    /// Returns what remains of the state loaded at startup, given that the operator may have changed the pin.
+    #[must_use]
+    pub fn retain_vouched(&self, cached: AgentState) -> AgentState {
+        match self.pin().filter(|_| self.pins.is_pin_changing()) {
+            Some(pin) => self.kept.retain_vouched(cached, pin),
+            None => cached,
+        }
     }
 
     /// Fetches a new bundle from any server whose statement is valid and not older than `min_epoch_and_sequence`. If a
@@ -192,12 +178,11 @@ impl PinnedTrustDomainKey {
             let asked = self.unverified_statement(channel, pin, min_epoch_and_sequence);
             let (statement, signed) = asked.await?;
             let waited = started.elapsed();
-            if trust.update(Arc::clone(&statement.trust)) == BundleUpdateOutcome::Older {
+            if trust.accept_statement(&statement)? == BundleUpdateOutcome::Older {
                 return Err(StatementError::refused(
                     "it is older than the state that this agent has since received",
                 ));
             }
-            self.remember(&statement).await;
             self.kept.offer(&statement, signed);
             let is_news = replaced.has_changed().unwrap_or(false);
             is_news
@@ -230,11 +215,10 @@ impl PinnedTrustDomainKey {
         // requires operator action.
         let fetched = fetched.map_err(|error| by_other_key.into_inner().unwrap_or(error))?;
         tracing::info!("updated the bundle from a statement signed by the trust-domain key");
-        trust.save().await;
         Ok(fetched)
     }
 
-    /// Like [`Self::fetch_newer_bundle`], but sends one request to one server. `limit` excludes saving the bundle.
+    /// Like [`Self::fetch_newer_bundle`], but sends one request to one server.
     ///
     /// # Errors
     /// Fails if there is no pin, or the server returns no statement that is both valid and new.
@@ -261,12 +245,10 @@ impl PinnedTrustDomainKey {
         let (statement, _) = answer.map_err(|_| {
             tonic::Status::deadline_exceeded("the server did not respond in time")
         })??;
-        if trust.update(Arc::clone(&statement.trust)) != BundleUpdateOutcome::New {
+        if trust.accept_statement(&statement)? != BundleUpdateOutcome::New {
             return Err(StatementError::BundleUnchanged);
         }
         tracing::info!("updated the bundle from a statement signed by the trust-domain key");
-        trust.save().await;
-        self.remember(&statement).await;
         Ok(())
     }
 
@@ -321,39 +303,21 @@ impl PinnedTrustDomainKey {
         self.kept.log_vkey(epoch)
     }
 
-    #[must_use]
-    pub const fn configured_pin(&self) -> Option<TrustDomainKeyPin> {
-        self.configured_pin
-    }
-
-    /// Returns true if no pin is configured and the learned pin is missing or differs from `announced_pin`.
-    /// `announced_pin` is empty if the servers do not announce a pin.
-    #[must_use]
-    pub fn should_learn_pin(&self, announced_pin: &[u8]) -> bool {
-        let is_outdated =
-            |pin: TrustDomainKeyPin| !announced_pin.is_empty() && pin != announced_pin;
-        self.configured_pin.is_none() && self.pin().is_none_or(is_outdated)
-    }
-
-    /// Returns true if servers announce a pin that differs from the configured one.
-    #[must_use]
-    pub fn is_configured_pin_outdated(&self, announced_pin: &[u8]) -> bool {
-        !announced_pin.is_empty() && self.configured_pin.is_some_and(|pin| pin != announced_pin)
-    }
-
     /// Learns the pin over a verified connection, so that the agent can recover automatically if its bundle expires
     /// during an outage.
     pub async fn learn_pin(&self, verified_channel: Channel, min_epoch_and_sequence: (u64, u64)) {
         let question = self.batch_request(None);
         let asked = self.signed_statement(verified_channel, question, None, min_epoch_and_sequence);
-        match asked.await {
+        let accepted = asked
+            .await
+            .and_then(|fetched| self.pins.accept_statement(&fetched.0).map(|()| fetched));
+        match accepted {
             Ok((statement, signed)) => {
                 self.kept.offer(&statement, signed);
                 tracing::info!(
                     pin = hex::encode(statement.pin),
                     "learned the trust-domain key"
                 );
-                self.remember(&statement).await;
             }
             Err(error) => tracing::warn!(%error, "the trust-domain key has not been learned yet"),
         }
@@ -373,18 +337,16 @@ impl PinnedTrustDomainKey {
             return false;
         };
         let (channel, entropy) = (servers.channel(&server), self.host.entropy.as_ref());
-        let pin = self.configured_pin;
-        let asked = statement::fetch_statement(channel, entropy, &self.trust_domain, pin, (0, 0));
+        let asked = statement::fetch_statement(channel, entropy, &self.trust_domain, None, (0, 0));
         let Ok(Ok(statement)) = tokio::time::timeout(FRESHNESS_PROOF_TIMEOUT, asked).await else {
             return false;
         };
-        let has_known_key = self.known().trust_domain_key == Some(hex::encode(statement.pin));
-        if has_known_key || statement.trust.shares_authority_with(current_trust) {
+        if statement.trust.shares_authority_with(current_trust)
+            || !self.pins.adopt_new_cluster(&statement)
+        {
             return false;
         }
-        *self.known.lock() = StoredPin::default();
         self.kept.forget();
-        self.remember(&statement).await;
         true
     }
 
@@ -447,8 +409,7 @@ impl PinnedTrustDomainKey {
         pin: Option<TrustDomainKeyPin>,
         min_epoch_and_sequence: (u64, u64),
     ) -> Result<(VerifiedStatement, GetStatementResponse), StatementError> {
-        let known = self.known();
-        let min_epoch_and_sequence = min_epoch_and_sequence.max((known.epoch, known.sequence));
+        let min_epoch_and_sequence = min_epoch_and_sequence.max(self.pins.min_position());
         statement::fetch_signed_statement(
             channel,
             question,
@@ -459,46 +420,6 @@ impl PinnedTrustDomainKey {
         .await
         .inspect(|(statement, _)| self.server_clock.observe(statement.server_time))
     }
-
-    async fn remember(&self, statement: &VerifiedStatement) {
-        let known = StoredPin {
-            trust_domain_key: Some(hex::encode(statement.pin)),
-            epoch: statement.position.0,
-            sequence: statement.position.1,
-        };
-        let bytes = serde_json::to_vec_pretty(&known).unwrap_or_default();
-        {
-            let mut present = self.known.lock();
-            // Another task may have stored a later statement, and the position must never move backward.
-            if (known.epoch, known.sequence) < (present.epoch, present.sequence) {
-                return;
-            }
-            *present = known;
-        }
-        let (disk, file) = (Arc::clone(&self.host.disk), self.file.clone());
-        let kept = self
-            .host
-            .disk
-            .run(move || disk.write_atomic(&file, &bytes, MODE_PUBLIC))
-            .await;
-        if let Ok(Err(error)) | Err(error) = kept {
-            tracing::error!(code = %code::DISK, %error, "failed to save the pin");
-        }
-    }
-}
-
-fn read(host: &Host, file: &Path) -> StoredPin {
-    let problem = match host.disk.read(file) {
-        Ok(bytes) => match serde_json::from_slice(&bytes) {
-            Ok(known) => return known,
-            Err(error) => error.to_string(),
-        },
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return StoredPin::default(),
-        Err(error) => error.to_string(),
-    };
-    let path = file.display();
-    tracing::error!(code = %code::DISK, %path, problem, "failed to load the saved trust-domain key pin; ignoring it");
-    StoredPin::default()
 }
 
 #[cfg(test)]

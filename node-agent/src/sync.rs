@@ -486,9 +486,11 @@ impl UpdateStream {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             configured_pin: self
                 .pinned_trust_domain_key
+                .pins
                 .configured_pin()
                 .map(Vec::from)
                 .unwrap_or_default(),
+            revoked_keys: Some(self.pinned_trust_domain_key.pins.revoked_keys()),
             log_vkey: seen
                 .and_then(|seen| self.pinned_trust_domain_key.log_vkey_for_epoch(seen.epoch))
                 .unwrap_or_default(),
@@ -687,7 +689,7 @@ impl UpdateStream {
         SessionEnd::Denied
     }
 
-    fn update(&self, update: pb::Update) -> Option<SessionEnd> {
+    fn update(&self, mut update: pb::Update) -> Option<SessionEnd> {
         let denial = match (update.banned, update.evicted) {
             (true, _) => Some(AgentDenial::Banned),
             (false, true) => Some(AgentDenial::Evicted),
@@ -708,13 +710,19 @@ impl UpdateStream {
         }
         let now = self.host.clock.now();
         let before = self.cache.current();
+        let revocations = std::mem::take(&mut update.key_revocations);
+        let pins = &self.pinned_trust_domain_key.pins;
         let applied = convert::parse_update(update, &self.trust_domain)
             .map_err(|error| Status::data_loss(error.to_string()))
             .and_then(|update| {
                 self.check_bundle(&update)?;
-                self.cache
-                    .try_update(|state| state.apply(update, now))
-                    .map_err(|error| Status::failed_precondition(error.to_string()))
+                self.cache.try_update(|state| {
+                    state
+                        .apply(update, now)
+                        .map_err(|error| Status::failed_precondition(error.to_string()))?;
+                    pins.follow_update(&before, state, &revocations, now)
+                        .map_err(|error| Status::unavailable(error.to_string()))
+                })
             });
         match applied {
             Ok(()) => {

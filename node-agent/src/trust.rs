@@ -4,7 +4,9 @@
 //! - The authorities are always replaced as a set, and only with data from a verified server or statement. An older
 //!   bundle never replaces a newer one.
 //! - The file is replaced atomically, and eventually converges to the trusted bundle.
-//! - [`ServerTrust::watch_saved_bundle_sequence`] reports only bundles that would still be trusted after a restart.
+//! - [`ServerTrust::watch_saved_bundle_sequence`] reports only bundles that would still be trusted after a restart,
+//!   together with the pin that they came with. Only [`ServerTrust::follow_cache`] waits for the disk.
+//! - After the configured pin has changed, nothing is trusted until the new key has signed a statement.
 
 use std::{
     collections::BTreeSet,
@@ -26,6 +28,7 @@ use mintmark_identity::{
     tls::ClusterAuthoritiesSource,
     trust_domain::TrustDomain,
 };
+use mintmark_proto::statement::{StatementError, VerifiedStatement};
 use mintmark_runtime::{
     backoff::Backoff,
     disk::{Disk, MODE_PUBLIC},
@@ -39,6 +42,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     cache::{AgentCache, state::AgentState},
     code,
+    pinning::pin_store::PinStore,
 };
 
 /// Backoff limits for saving the bundle.
@@ -91,6 +95,7 @@ pub struct ServerTrust {
     /// Digest of the newly configured bundle. It is only recorded once a later bundle has been saved, so that the
     /// configured bundle is applied again if the agent restarts before then.
     given: Arc<Mutex<Option<ConfiguredBundle>>>,
+    pins: PinStore,
     file: PathBuf,
     disk: Arc<dyn Disk>,
 }
@@ -112,20 +117,15 @@ impl ServerTrust {
         trust_domain: TrustDomain,
         file: PathBuf,
         configured_bundle_path: Option<&Path>,
-        has_key_pin: bool,
+        pins: PinStore,
         now: Timestamp,
     ) -> Result<Self, TrustError> {
-        let kept = match read(disk.as_ref(), &file, &trust_domain) {
-            Ok(kept) => Some(kept),
-            Err(TrustError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                None
-            }
-            Err(error) => {
-                tracing::warn!(%error, "ignoring the saved trust bundle");
-                None
-            }
-        };
-        let kept = kept.filter(|kept| has_valid_anchor(kept.bundle(), now));
+        let is_pin_changing = pins.is_pin_changing();
+        let kept = read_saved(disk.as_ref(), &file, &trust_domain)
+            .filter(|kept| !is_pin_changing && has_valid_anchor(kept.bundle(), now));
+        let configured_bundle_path = configured_bundle_path.filter(|path| {
+            !is_pin_changing && !may_have_stolen_root(disk.as_ref(), path, &trust_domain, &pins)
+        });
         let given = match configured_bundle_path {
             Some(path) => ConfiguredBundle::look(disk.as_ref(), path, &file),
             None => ConfiguredBundle::AsBefore,
@@ -139,6 +139,12 @@ impl ServerTrust {
             (kept, Some(path), given) => {
                 noted_later = Some(given);
                 let configured = read(disk.as_ref(), path, &trust_domain)?;
+                if kept
+                    .as_ref()
+                    .is_none_or(|kept| !kept.shares_authority_with(&configured))
+                {
+                    pins.record_new_roots();
+                }
                 let stricter = kept.filter(|kept| only_lifts_post_quantum(&configured, kept));
                 given_anew &= stricter.is_none();
                 stricter.unwrap_or_else(|| {
@@ -147,7 +153,7 @@ impl ServerTrust {
                 })
             }
             (Some(kept), None, _) => kept,
-            (None, None, _) if has_key_pin => {
+            (None, None, _) if pins.pin().is_some() => {
                 ClusterAuthorities::trusting_whole_bundle(Bundle::empty(trust_domain).into())
             }
             (None, None, _) => return Err(TrustError::NoTrustAnchor),
@@ -163,6 +169,7 @@ impl ServerTrust {
             on_disk: Arc::new(tokio::sync::Mutex::new(on_disk)),
             given_anew,
             given: Arc::new(Mutex::new(noted_later)),
+            pins,
             file,
             disk,
         })
@@ -180,7 +187,9 @@ impl ServerTrust {
 
     /// Returns true if the bundle cached at startup is newer than the trusted one.
     fn is_overtaken(&self, cached: &Bundle) -> bool {
-        !self.given_anew && cached.sequence > self.current_authorities().bundle().sequence
+        !self.given_anew
+            && !self.pins.is_pin_changing()
+            && cached.sequence > self.current_authorities().bundle().sequence
     }
 
     #[must_use]
@@ -210,6 +219,18 @@ impl ServerTrust {
         self.replacement_count
             .send_modify(|count| *count = count.saturating_add(1));
         BundleUpdateOutcome::New
+    }
+
+    /// Like [`Self::update`], for the bundle in a statement.
+    ///
+    /// # Errors
+    /// See [`PinStore::accept_statement`].
+    pub fn accept_statement(
+        &self,
+        statement: &VerifiedStatement,
+    ) -> Result<BundleUpdateOutcome, StatementError> {
+        self.pins.accept_statement(statement)?;
+        Ok(self.update(Arc::clone(&statement.trust)))
     }
 
     /// Returns true if a newer bundle has already been received.
@@ -251,15 +272,29 @@ impl ServerTrust {
         self.replacement_count.subscribe()
     }
 
-    /// Saves the trusted bundle if necessary. Returns true if it is on disk.
-    pub async fn save(&self) -> bool {
+    /// Saves the trusted bundle and the pin if necessary. Returns true if both are on disk.
+    async fn save(&self) -> bool {
+        // A changed pin must not be recorded beside the old pin's bundle, so it is read first and written last.
+        let save_pins = self.pins.save();
+        let saved = async {
+            self.save_bundle().await?;
+            save_pins.await
+        };
+        let saved = saved.await;
+        if let Err(error) = &saved {
+            tracing::error!(code = %code::DISK, %error, "failed to save the trust bundle or the pin");
+        }
+        saved.is_ok()
+    }
+
+    async fn save_bundle(&self) -> io::Result<()> {
         // Serialize writes, so that the latest bundle is written last.
         let mut on_disk = self.on_disk.lock().await;
         let present = self.current_authorities();
         // The bundle is empty while the agent has only a pin.
         let is_empty = present.bundle().x509.is_empty();
         if is_empty || on_disk.as_ref() == Some(&present) {
-            return true;
+            return Ok(());
         }
         *on_disk = None;
         let document = present.to_document();
@@ -268,23 +303,18 @@ impl ServerTrust {
             let given = self.given.lock();
             given.clone()
         };
-        let kept = self
-            .disk
+        self.disk
             .run(move || {
                 disk.write_atomic(&file, &document, MODE_PUBLIC)?;
                 given.map_or(Ok(()), |given| given.note(disk.as_ref(), &file))
             })
-            .await;
-        if let Ok(Err(error)) | Err(error) = kept {
-            tracing::error!(code = %code::DISK, %error, "failed to save the trust bundle");
-            return false;
-        }
+            .await??;
         *self.given.lock() = None;
         *on_disk = Some(present);
-        true
+        Ok(())
     }
 
-    /// Adopts each new bundle from servers, and retries saving it until that succeeds.
+    /// Adopts each new bundle from servers, and saves every change of the bundle or the pin, with retries.
     pub async fn follow_cache(
         self,
         entropy: Arc<dyn Entropy>,
@@ -295,38 +325,59 @@ impl ServerTrust {
         let mut backoff = Backoff::new(SAVE_RETRY_FIRST, SAVE_RETRY_MAX);
         // Skip the bundle cached at startup, since `update_from_cache` has already adopted it or a newer bundle is in
         // use.
-        let old = changes.borrow().cluster_authorities.clone();
-        let mut done = true;
-        let mut taken = old.filter(|old| *old != self.current_authorities());
-        loop {
-            let (trust, sequence) = {
-                let state = changes.borrow_and_update();
-                (state.cluster_authorities.clone(), state.bundle_sequence)
-            };
-            // Adopt each bundle only once, since a statement may have provided a newer bundle in the meantime.
-            if let Some(trust) = trust
-                && taken.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &trust))
-            {
-                self.update(Arc::clone(&trust));
-                taken = Some(trust);
-                done = false;
+        let mut taken = Some(cache.current())
+            .filter(|state| !state.is_confirmed)
+            .and_then(|state| state.cluster_authorities.clone());
+        let (mut bundles, mut pins) = (self.watch_bundle_changes(), self.pins.watch());
+        // The sequence of the last bundle that was adopted from the cache.
+        let adopted = watch::Sender::new(None);
+        let adopting = async {
+            loop {
+                let state = Arc::clone(&changes.borrow_and_update());
+                // Adopt each bundle only once, since a statement may have provided a newer bundle in the meantime.
+                if let Some(trust) = &state.cluster_authorities
+                    && taken.as_ref().is_none_or(|old| !Arc::ptr_eq(old, trust))
+                {
+                    self.update(Arc::clone(trust));
+                    taken = Some(Arc::clone(trust));
+                }
+                let sequence = state.is_confirmed.then_some(state.bundle_sequence);
+                adopted.send_if_modified(|last| std::mem::replace(last, sequence) != sequence);
+                drop(state);
+                if changes.changed().await.is_err() {
+                    return;
+                }
             }
-            if !done {
-                done = self.save().await;
+        };
+        let mut sequences = adopted.subscribe();
+        let saving = async {
+            let mut delay = None;
+            loop {
+                // Changes come before the stop, so that they are flushed.
+                tokio::select! {
+                    biased;
+                    _ = sequences.changed() => {}
+                    _ = bundles.changed() => {}
+                    _ = pins.changed() => {}
+                    () = stop.cancelled() => return,
+                    () = sleep_or_forever(delay) => {}
+                }
+                let sequence = sequences.borrow_and_update().unwrap_or(0);
+                delay = if self.save().await {
+                    backoff.reset();
+                    self.watch_saved_sequence
+                        .send_if_modified(|kept| std::mem::replace(kept, sequence) != sequence);
+                    None
+                } else {
+                    Some(backoff.next_delay(draw_u64(entropy.as_ref())))
+                };
             }
-            let delay = if done {
-                backoff.reset();
-                self.watch_saved_sequence
-                    .send_if_modified(|kept| std::mem::replace(kept, sequence) != sequence);
-                None
-            } else {
-                Some(backoff.next_delay(draw_u64(entropy.as_ref())))
-            };
-            tokio::select! {
-                changed = changes.changed() => if changed.is_err() { return },
-                () = sleep_or_forever(delay) => {}
-                () = stop.cancelled() => return,
-            }
+        };
+        // They run side by side, so that a stalled disk does not keep a revoked authority trusted.
+        tokio::select! {
+            biased;
+            () = adopting => {}
+            () = saving => {}
         }
     }
 }
@@ -379,6 +430,40 @@ pub fn has_valid_anchor(bundle: &Bundle, now: Timestamp) -> bool {
         CaCertificate::parse(&anchor.certificate)
             .is_ok_and(|authority| authority.validity().contains(now))
     })
+}
+
+/// Returns true if the bundle file has a root from before the last replacement of the trust-domain key.
+fn may_have_stolen_root(
+    disk: &dyn Disk,
+    path: &Path,
+    domain: &TrustDomain,
+    pins: &PinStore,
+) -> bool {
+    let is_suspect = pins.replaced_at().is_some_and(|replaced_at| {
+        read(disk, path, domain).is_ok_and(|configured| {
+            let roots = configured.bundle().all_x509_authorities();
+            let mut roots = roots.filter_map(|root| CaCertificate::parse(&root.certificate).ok());
+            roots.any(|root| root.validity().not_before <= replaced_at)
+        })
+    });
+    if is_suspect {
+        tracing::info!(
+            path = %path.display(),
+            "ignoring the configured bundle, which has a root from before the trust-domain key was replaced"
+        );
+    }
+    is_suspect
+}
+
+fn read_saved(disk: &dyn Disk, path: &Path, domain: &TrustDomain) -> Option<ClusterAuthorities> {
+    match read(disk, path, domain) {
+        Ok(saved) => Some(saved),
+        Err(TrustError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::warn!(%error, "ignoring the saved trust bundle");
+            None
+        }
+    }
 }
 
 fn read(

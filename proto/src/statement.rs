@@ -20,6 +20,7 @@ use crate::code::Code;
 use crate::mintmark::agent::v1::{
     GetStatementRequest, GetStatementResponse, Statement, agent_client::AgentClient,
 };
+use crate::mintmark::state::v1::KeyRevocation;
 use crate::size_limits::STATEMENT_BYTES_MAX;
 
 /// The agent's error code for a missing trust anchor.
@@ -221,6 +222,26 @@ pub fn verify_statement_response(
         is_shared: statement.batch_nonces.len() > 1,
         server_time: (!nonce.is_empty()).then(|| Timestamp::from_unix_millis(statement.time_ms)),
     })
+}
+
+/// How many revocations of trust-domain keys a cluster keeps, and so the most that one update carries.
+pub const KEY_REVOCATIONS_MAX: usize = 8;
+/// Maximum encoded size of a revocation. A real one has about 9 kB.
+pub const KEY_REVOCATION_BYTES_MAX: usize = 16 * 1024;
+
+/// Returns the pin of the revoked key, or `None` unless that key itself signed the revocation.
+#[must_use]
+pub fn verify_key_revocation(revocation: &KeyRevocation) -> Option<TrustDomainKeyPin> {
+    if revocation.encoded_len() > KEY_REVOCATION_BYTES_MAX {
+        return None;
+    }
+    let pin = TrustDomainKeyPin::try_from(revocation.pin.as_slice()).ok()?;
+    let signatures = StatementSignatures {
+        native: revocation.native_signature.clone(),
+        alternative: revocation.alternative_signature.clone(),
+    };
+    signed::verify_revocation(&pin, &revocation.certificate, &signatures).ok()?;
+    Some(pin)
 }
 
 #[cfg(test)]

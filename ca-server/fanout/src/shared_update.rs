@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_proto::convert::bundle::post_quantum_root;
 use mintmark_proto::mintmark::agent::v1 as wire;
-use mintmark_proto::mintmark::state::v1::PqMode;
+use mintmark_proto::mintmark::state::v1::{KeyRevocation, PqMode};
 use mintmark_queries::affected_agents::Urgency;
 use mintmark_queries::privileged_ids::{PrivilegedIds, may_outdate_privileged_ids, privileged_ids};
 use mintmark_queries::renewal_pace::announced_spread;
@@ -21,6 +21,8 @@ pub struct SharedUpdate {
     pub(super) tainted: Vec<String>,
     taint_spreads: Vec<wire::TaintSpread>,
     pub(super) defaults: Option<wire::Defaults>,
+    /// Gains an item only when the pin in `defaults` changes.
+    pub(super) key_revocations: Vec<KeyRevocation>,
     /// Each agent receives only the IDs that apply to it. The value is replaced only when its content changes, so it is
     /// compared by pointer.
     pub(super) privileged_ids: Arc<PrivilegedIds>,
@@ -54,6 +56,7 @@ impl SharedUpdate {
             taint_spreads: spreads.collect(),
             tainted: tainted.into_iter().map(|(id, _)| id).collect(),
             defaults: defaults(state),
+            key_revocations: state.key_revocations().cloned().collect(),
             privileged_ids,
         }
     }

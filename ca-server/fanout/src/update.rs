@@ -13,6 +13,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1 as wire;
+use mintmark_proto::mintmark::state::v1::KeyRevocation;
 use mintmark_queries::entry_delta::{EntryCursor, EntryDelta, entry_delta};
 use mintmark_queries::privileged_ids::privileged_ids_of_agent;
 use mintmark_state::{Event, NAMESAKES_MAX, State, StatePosition};
@@ -186,6 +187,24 @@ impl AgentSyncState {
             self.position = Some(state.position());
             news
         })
+    }
+
+    /// Returns the revocations to send with the latest update, and adds them to those that the agent has.
+    pub fn take_key_revocations(
+        &self,
+        begin: &mut wire::agent_message::Begin,
+    ) -> Vec<KeyRevocation> {
+        let Some((shared, known)) = self.shared.as_ref().zip(begin.revoked_keys.as_mut()) else {
+            return Vec::new();
+        };
+        let all = shared.key_revocations.iter();
+        let missing: Vec<_> = all
+            .clone()
+            .filter(|one| !known.pins.contains(&one.pin))
+            .cloned()
+            .collect();
+        known.pins = all.map(|one| one.pin.clone()).collect();
+        missing
     }
 
     /// Sets whether updates tell the agent to renew its tainted SVIDs now. Returns true if that requires an update.

@@ -1,6 +1,6 @@
 //! What remains to be done after `cluster remove --compromised`.
 //!
-//! The response has no record of its own. It follows from the time of the compromise, so any leader continues it, and
+//! Each step of the response follows from the time of the compromise, so any leader continues it, and
 //! it cannot be paused or aborted.
 
 use std::time::Duration;
@@ -65,9 +65,57 @@ pub fn trusted_through_root_until(state: &State, now: Timestamp) -> Option<Times
         .filter(|until| now < *until)
 }
 
-/// Returns the agents that know only compromised keys, and therefore cannot authenticate the servers.
+/// Returns the agents that the response has left behind, and that a removed server could therefore take over.
 #[must_use]
 pub fn stranded_agents(state: &State) -> Vec<&AttestedNode> {
+    let Some(response) = state
+        .compromise_response()
+        .filter(|one| one.safe_sequence != 0)
+    else {
+        return agents_without_successor(state);
+    };
+    let is_stranded = |node: &&AttestedNode| {
+        let acknowledged = node.acknowledged_bundle_sequence;
+        let has_joined_since = acknowledged == 0 && node.attested_at_ms > response.safe_since_ms;
+        !node.banned && acknowledged < response.safe_sequence && !has_joined_since
+    };
+    state.agent_records().filter(is_stranded).collect()
+}
+
+/// Returns the agents that still accept a replaced key, because releases before 0.6 obey the configured pin.
+pub fn legacy_agents_with_outdated_pin(state: &State) -> impl Iterator<Item = &AttestedNode> {
+    state.agents_with_outdated_pin().filter(|node| {
+        let mut numbers = node
+            .agent_version
+            .split('.')
+            .map(|part| part.parse::<u32>().ok());
+        (numbers.next().flatten(), numbers.next().flatten()) < (Some(0), Some(6))
+    })
+}
+
+/// Counts the secrets whose current value a compromised server could read.
+#[must_use]
+pub fn exposed_secret_count(state: &State) -> usize {
+    let compromised_at = state.last_compromise_time();
+    state
+        .secrets()
+        .filter(|secret| Some(secret.changed_at) <= compromised_at)
+        .count()
+}
+
+/// Counts the API keys with a valid secret that a compromised server could have created, or seen at a sign-in.
+#[must_use]
+pub fn exposed_api_key_count(state: &State, now: Timestamp) -> usize {
+    let compromised_at = state.last_compromise_time();
+    let exposed = state.api_keys().filter(|key| {
+        let mut secrets = key.secrets.iter();
+        secrets.any(|one| Some(one.created_at) <= compromised_at && now < one.expires_at)
+    });
+    exposed.count()
+}
+
+/// Returns the agents that know only compromised keys, and therefore cannot authenticate the servers.
+fn agents_without_successor(state: &State) -> Vec<&AttestedNode> {
     let Some(compromised_at) = state.last_compromise_time() else {
         return Vec::new();
     };

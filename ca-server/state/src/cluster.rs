@@ -1,5 +1,6 @@
 //! Cluster-level state: settings, servers, sealed keys and epochs.
 
+mod compromise;
 pub(crate) mod data_key;
 pub(crate) mod epoch;
 mod kek_migration;

@@ -16,6 +16,9 @@ pub const STATEMENT_DOMAIN_SEPARATOR: &[u8] = b"mintmark-statement-v1\0";
 /// Domain separator for backup signatures.
 const BACKUP_CONTEXT: &[u8] = b"mintmark-backup-v1\0";
 
+/// Domain separator for a key's revocation of itself.
+const REVOCATION_CONTEXT: &[u8] = b"mintmark-key-revocation-v1\0";
+
 /// The hash that identifies a trust-domain key when a node joins.
 pub type TrustDomainKeyPin = [u8; 32];
 
@@ -93,6 +96,17 @@ pub fn sign_backup(
     sign(key, &[BACKUP_CONTEXT, sha256].concat())
 }
 
+/// Signs the revocation of `key`, whose pin is `key_pin`.
+///
+/// # Errors
+/// As [`sign_trust_statement`].
+pub fn sign_revocation(
+    key: &AuthorityKey,
+    key_pin: &TrustDomainKeyPin,
+) -> Result<StatementSignatures, StatementError> {
+    sign(key, &[REVOCATION_CONTEXT, key_pin].concat())
+}
+
 fn sign(key: &AuthorityKey, message: &[u8]) -> Result<StatementSignatures, StatementError> {
     let alternative = key.alternative().ok_or(StatementError::NotHybrid)?;
     Ok(StatementSignatures {
@@ -127,6 +141,19 @@ pub fn verify_backup(
 ) -> Result<CaCertificate, StatementError> {
     let message = [BACKUP_CONTEXT, sha256].concat();
     verify(key_pin, certificate, &message, signatures)
+}
+
+/// Verifies that the key with this pin signed its own revocation.
+///
+/// # Errors
+/// Fails if the certificate does not match `key_pin` or a signature is invalid.
+pub fn verify_revocation(
+    key_pin: &TrustDomainKeyPin,
+    certificate: &[u8],
+    signatures: &StatementSignatures,
+) -> Result<(), StatementError> {
+    let message = [REVOCATION_CONTEXT, key_pin].concat();
+    verify(key_pin, certificate, &message, signatures).map(drop)
 }
 
 fn verify(

@@ -22,7 +22,7 @@ use crate::{
         AgentSvidManager, FatalAgentError, post_quantum::PostQuantumSwitch,
         refusal::CurrentServerRefusal, store::StoredIdentity, superseded::SupersededSvidWatch,
     },
-    cache::{AgentCache, jwt_svids::JwtSvidCache, state::AgentState},
+    cache::{AgentCache, jwt_svids::JwtSvidCache},
     config::Config,
     health::HealthMonitor,
     issuer::{SvidIssuer, counting_issuer::CountingIssuer},
@@ -285,7 +285,7 @@ impl AgentContext {
         }
     }
 
-    /// Marks the agent as ready after its first update, and then keeps the trust-domain key pin up to date.
+    /// Marks the agent as ready after its first update, and then learns the trust-domain key if none is pinned.
     async fn first_update(
         self,
         pending_condition: PendingCondition,
@@ -301,17 +301,10 @@ impl AgentContext {
             () = stop.cancelled() => return,
         }
         pending_condition.complete();
-        let announced_pin = |state: &Arc<AgentState>| state.defaults.trust_domain_key_pin.clone();
-        let mut states_for_warning = self.cache.watch();
         let learning = async {
             let mut backoff = Backoff::new(PIN_FETCH_RETRY_FIRST, PIN_FETCH_RETRY_MAX);
-            loop {
-                let is_due = states.wait_for(|state| {
-                    pinned_trust_domain_key.should_learn_pin(&announced_pin(state))
-                });
-                if is_due.await.is_err()
-                    || connected.wait_for(|connected| *connected).await.is_err()
-                {
+            while pinned_trust_domain_key.pin().is_none() {
+                if connected.wait_for(|connected| *connected).await.is_err() {
                     return;
                 }
                 if let Some(server) = self.servers.current() {
@@ -320,34 +313,10 @@ impl AgentContext {
                         .learn_pin(self.servers.channel(&server), seen)
                         .await;
                 }
-                // After a failure the waits above return at once, so without a pause this would spin.
-                if pinned_trust_domain_key.should_learn_pin(&announced_pin(&self.cache.current())) {
-                    let draw = draw_u64(self.local_api.host.entropy.as_ref());
-                    tokio::time::sleep(backoff.next_delay(draw)).await;
-                } else {
-                    backoff.reset();
-                }
+                let draw = draw_u64(self.local_api.host.entropy.as_ref());
+                tokio::time::sleep(backoff.next_delay(draw)).await;
             }
         };
-        let warning = async {
-            let is_outdated = states_for_warning.wait_for(|state| {
-                pinned_trust_domain_key.is_configured_pin_outdated(&announced_pin(state))
-            });
-            let Ok(pin) = is_outdated
-                .await
-                .map(|state| hex::encode(announced_pin(&state)))
-            else {
-                return;
-            };
-            tracing::warn!(
-                "the cluster's trust-domain key has changed: set trust_domain_key = \"{pin}\" in this agent's \
-                 configuration, or the agent cannot reconnect after a long outage"
-            );
-        };
-        let both = async { tokio::join!(learning, warning) };
-        tokio::select! {
-            ((), ()) = both => {}
-            () = stop.cancelled() => {}
-        }
+        stop.run_until_cancelled(learning).await;
     }
 }

@@ -69,20 +69,25 @@ pub(super) fn open_files(
         }
     };
     let anybody = ClientTls(server_tls::unverified_server_tls(Arc::clone(&host.clock))?);
-    let pin_file = config.data_dir.join("trust-domain-key.json");
     let configured = config.trust_domain_key;
-    let pinning =
-        PinnedTrustDomainKey::open(host.clone(), domain.clone(), pin_file, configured, anybody);
+    let pinning = PinnedTrustDomainKey::open(
+        host.clone(),
+        domain.clone(),
+        &config.data_dir,
+        configured,
+        anybody,
+    );
     let trust = ServerTrust::open(
         Arc::clone(&host.disk),
         domain,
         config.data_dir.join("bundle.json"),
         config.trust_bundle_path.as_deref(),
-        pinning.pin().is_some(),
+        pinning.pins.clone(),
         now,
     )?;
     let attestor = attestor(host, config, own.is_some())?;
     let (cache_writer, state) = cache_writer(host, config, own.as_ref(), now);
+    let state = pinning.retain_vouched(state);
     trust.update_from_cache(&state);
     Ok(StartupResources {
         lock,

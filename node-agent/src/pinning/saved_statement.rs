@@ -6,9 +6,9 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use mintmark_identity::entropy::draw_u64;
+use mintmark_identity::{bundle::Bundle, entropy::draw_u64, statement::TrustDomainKeyPin};
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse, Statement};
-use mintmark_proto::statement::VerifiedStatement;
+use mintmark_proto::statement::{VerifiedStatement, verify_statement_response};
 use mintmark_runtime::{
     Host,
     backoff::{Backoff, random_fraction},
@@ -19,7 +19,14 @@ use prost::Message;
 use tokio::sync::watch;
 
 use super::PinnedTrustDomainKey;
-use crate::{cache::AgentCache, code, server_client::ServerClient};
+use crate::{
+    cache::{
+        AgentCache,
+        state::{AgentState, ServerPosition},
+    },
+    code,
+    server_client::ServerClient,
+};
 
 /// Jitter window that staggers the fleet's requests after a bundle change.
 const FETCH_JITTER: Duration = Duration::from_secs(2);
@@ -67,6 +74,19 @@ fn decode(bytes: &[u8]) -> Option<StatementRecord> {
         log_vkey: statement.log_vkey,
         signed,
     })
+}
+
+/// Returns true if `signed` has every authority of `cached`.
+fn includes(signed: &Bundle, cached: &Bundle) -> bool {
+    let is_signed = |der: &[u8]| {
+        signed
+            .all_x509_authorities()
+            .any(|one| one.certificate == der)
+    };
+    cached
+        .all_x509_authorities()
+        .all(|one| is_signed(&one.certificate))
+        && cached.jwt.iter().all(|key| signed.jwt.contains(key))
 }
 
 impl SavedTrustStatement {
@@ -120,16 +140,38 @@ impl SavedTrustStatement {
         kept.as_ref().is_none_or(|kept| kept.position < than)
     }
 
-    /// Discards the statement after the cluster was replaced.
+    /// Discards the statement after the cluster or the pin was replaced. The next one overwrites the file.
     pub fn forget(&self) {
         *self.statement_record.lock() = None;
         *self.first.lock() = None;
-        match self.host.disk.remove_file(&self.file) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::error!(code = %code::DISK, %error, "failed to remove the last statement");
-            }
-            _ => {}
+    }
+
+    /// Keeps the cached SVIDs and entries only if the newly configured key has signed for all of their authorities.
+    pub fn retain_vouched(&self, mut cached: AgentState, pin: TrustDomainKeyPin) -> AgentState {
+        let statement = self.to_response().and_then(|signed| {
+            let nonce = Statement::decode(signed.statement.as_slice()).ok()?.nonce;
+            verify_statement_response(&signed, &nonce, &cached.trust_domain, Some(pin), (0, 0)).ok()
+        });
+        if statement.is_none() {
+            self.forget();
         }
+        let vouching = statement.filter(|statement| {
+            cached
+                .trust_bundle()
+                .is_some_and(|own| includes(statement.trust.bundle(), own))
+        });
+        let Some((epoch, sequence)) = vouching.map(|statement| statement.position) else {
+            tracing::warn!("discarding the cache, which was filled under the previous pin");
+            let mut empty = AgentState::new(cached.trust_domain);
+            // Addresses confer no trust, and may be the only ones that still work.
+            empty.defaults.servers = cached.defaults.servers;
+            return empty;
+        };
+        // The position is unsigned. An impostor could have raised it, so that all real servers appear to lag.
+        cached.position = Some(ServerPosition { epoch, index: 0 });
+        cached.history_fingerprint = 0;
+        cached.bundle_sequence = cached.bundle_sequence.min(sequence);
+        cached
     }
 
     async fn keep(&self, kept: StatementRecord) {
@@ -194,7 +236,7 @@ impl PinnedTrustDomainKey {
         let asked = self.signed_statement(
             servers.channel(&server),
             question,
-            None,
+            self.pin(),
             min_epoch_and_sequence,
         );
         match asked.await {

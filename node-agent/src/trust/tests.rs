@@ -51,12 +51,14 @@ fn open(
 ) -> Result<ServerTrust, TrustError> {
     let given = given.then_some(Path::new(GIVEN));
     let disk: Arc<dyn Disk> = Arc::<SimDisk>::clone(disk);
+    let pin = pinned.then_some([1; 32]);
+    let pins = PinStore::open(Arc::clone(&disk), Path::new("/data"), pin, at_second(now));
     ServerTrust::open(
         disk,
         test_trust_domain(),
         KEPT.into(),
         given,
-        pinned,
+        pins,
         at_second(now),
     )
 }
@@ -243,4 +245,26 @@ fn a_bundle_is_read_as_a_document_or_as_pem_and_nothing_else() {
         let error = open(&disk(bad), true, true, 100).unwrap_err();
         assert!(error.to_string().starts_with("MM-2022"), "{error}");
     }
+}
+
+#[tokio::test]
+async fn a_bundle_file_from_before_the_key_was_replaced_is_not_trusted_again() {
+    let (stolen, later) = (bundle(50, 9_000), bundle(5_000, 9_000));
+    let disk = disk(&stolen.to_document());
+    let trust = open(&disk, true, true, 100).unwrap();
+    let [before, after] = [1, 2].map(|key| {
+        let mut state = AgentState::new(test_trust_domain());
+        state.defaults.trust_domain_key_pin = vec![key; 32];
+        state
+    });
+    trust
+        .pins
+        .follow_update(&before, &after, &[], at_second(200))
+        .unwrap();
+    trust.update(in_bundle(&bundle(200, 100)));
+    assert!(trust.save().await);
+    assert!(own(&open(&disk, true, true, 6_000).unwrap()).is_empty());
+    disk.write_atomic(Path::new(GIVEN), &later.to_document(), MODE_PUBLIC)
+        .unwrap();
+    assert_eq!(own(&open(&disk, true, true, 6_000).unwrap()), later);
 }

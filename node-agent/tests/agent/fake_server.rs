@@ -530,6 +530,7 @@ impl World {
             tainted_authorities: inner.tainted.iter().cloned().collect(),
             defaults: Some(pb::Defaults {
                 servers: inner.servers.clone(),
+                trust_domain_key_pin: self.pin().to_vec(),
                 ..pb::Defaults::default()
             }),
             ..pb::Update::default()

@@ -21,6 +21,7 @@ mod attestor_outages;
 mod broker;
 mod broker_api;
 mod broker_endpoint;
+mod changed_pin;
 mod child;
 mod csi;
 mod enrolment;

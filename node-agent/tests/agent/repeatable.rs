@@ -114,10 +114,11 @@ async fn it_goes_over_to_a_cluster_that_was_set_up_again() {
     for _ in 0..2 {
         let agent = bed.start().await;
         wait_state(&agent, |state| state.svids.keys().eq([&new])).await;
+        // The pin is saved in the background, at the latest when the agent stops.
+        agent.stop().await;
         let learned = bed.config.data_dir.join("trust-domain-key.json");
         let learned = std::fs::read_to_string(learned).unwrap();
         assert!(learned.contains(&hex::encode(bed.world.pin())));
-        agent.stop().await;
     }
 }
 

@@ -116,6 +116,9 @@ pub mod agent_message {
         /// of the trust-domain key, if the configuration has one
         #[prost(bytes = "vec", tag = "3")]
         pub configured_pin: ::prost::alloc::vec::Vec<u8>,
+        /// absent from agents of release 0.5, which receive no revocations
+        #[prost(message, optional, tag = "30")]
+        pub revoked_keys: ::core::option::Option<RevokedKeys>,
         /// The audit log's verifier key in the epoch of `resume_from`, if known. It distinguishes two restores from the same
         /// backup, whose epochs have the same number.
         #[prost(string, tag = "4")]
@@ -130,6 +133,12 @@ pub mod agent_message {
         /// servers of release 0.4 ignore it
         #[prost(bool, tag = "9")]
         pub wants_heartbeats: bool,
+    }
+    /// The trust-domain keys whose revocations the agent has.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct RevokedKeys {
+        #[prost(bytes = "vec", repeated, tag = "1")]
+        pub pins: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     }
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Acknowledge {
@@ -270,6 +279,11 @@ pub struct Update {
     /// the period over which agents fetch the Statement for a new bundle
     #[prost(uint32, tag = "18")]
     pub statement_spread_ms: u32,
+    /// those that the agent lacks
+    #[prost(message, repeated, tag = "30")]
+    pub key_revocations: ::prost::alloc::vec::Vec<
+        super::super::state::v1::KeyRevocation,
+    >,
 }
 /// The complete list of the agent's SPIFFE IDs whose SVIDs confer privileges. These SVIDs are not delivered to brokers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

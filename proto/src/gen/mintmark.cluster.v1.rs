@@ -323,7 +323,7 @@ pub struct Compromise {
     /// workloads accept one of them through its upstream root; 0: they do not
     #[prost(int64, tag = "2")]
     pub root_trusted_until_ms: i64,
-    /// the first 100 agents that know only compromised keys
+    /// the first 100 agents that missed the response, or its end
     #[prost(string, repeated, tag = "3")]
     pub stranded_agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, tag = "4")]
@@ -331,6 +331,29 @@ pub struct Compromise {
     /// the length of `Status.outdated_pins` before truncation
     #[prost(uint64, tag = "5")]
     pub outdated_pin_count: u64,
+    /// absent from release 0.5
+    #[prost(message, optional, tag = "6")]
+    pub exposure: ::core::option::Option<Exposure>,
+}
+/// What a compromised server knew, and only an operator can replace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Exposure {
+    /// join tokens, sessions and requests; false before format 9
+    #[prost(bool, tag = "1")]
+    pub credentials_voided: bool,
+    /// secrets whose value predates the compromise
+    #[prost(uint64, tag = "2")]
+    pub secret_count: u64,
+    /// API keys with an unexpired secret that predates it
+    #[prost(uint64, tag = "3")]
+    pub api_key_count: u64,
+    /// the first 100 agents before release 0.6 that pin a replaced key
+    #[prost(string, repeated, tag = "4")]
+    pub legacy_agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "5")]
+    pub legacy_agent_count: u64,
+    #[prost(bool, tag = "6")]
+    pub has_archive: bool,
 }
 /// The result of committing an empty command through the responding server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

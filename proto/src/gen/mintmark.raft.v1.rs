@@ -1287,6 +1287,9 @@ pub struct ReplaceTrustDomainKey {
     pub record: ::core::option::Option<super::super::state::v1::VaultRecord>,
     #[prost(message, repeated, tag = "3")]
     pub certificates: ::prost::alloc::vec::Vec<super::super::state::v1::PeerCertificate>,
+    /// of the current key; since format 9
+    #[prost(message, optional, tag = "4")]
+    pub revocation: ::core::option::Option<super::super::state::v1::KeyRevocation>,
 }
 /// Confirms that a server trusts both keys or, if `switched`, presents the certificate signed by the new key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -569,6 +569,28 @@ pub struct PeerCertificate {
     #[prost(bytes = "vec", tag = "2")]
     pub certificate: ::prost::alloc::vec::Vec<u8>,
 }
+/// A replaced trust-domain key's own signatures over "mintmark-key-revocation-v1\0" || pin. It names no successor. Since
+/// format 9.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyRevocation {
+    #[prost(bytes = "vec", tag = "1")]
+    pub pin: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub certificate: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub native_signature: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "4")]
+    pub alternative_signature: ::prost::alloc::vec::Vec<u8>,
+}
+/// The outcome of the last `RemoveServer` with `compromised`. Since format 9.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompromiseResponse {
+    /// The first bundle that has no stolen authority and is sent with the new trust-domain key. 0: there is none yet.
+    #[prost(uint64, tag = "1")]
+    pub safe_sequence: u64,
+    #[prost(int64, tag = "2")]
+    pub safe_since_ms: i64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogKey {
     /// Ed25519, 32 bytes
@@ -998,6 +1020,11 @@ pub struct Snapshot {
     /// since format 8
     #[prost(message, optional, tag = "280")]
     pub audit_storage: ::core::option::Option<AuditStorage>,
+    /// oldest first; since format 9, as is the next field
+    #[prost(message, repeated, tag = "330")]
+    pub key_revocations: ::prost::alloc::vec::Vec<KeyRevocation>,
+    #[prost(message, optional, tag = "331")]
+    pub compromise_response: ::core::option::Option<CompromiseResponse>,
 }
 /// The path prefix of the SVIDs that a server accepts for node attestation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -44,7 +44,8 @@ pub fn remove_server<'a>(
         if is_voter(guard, node_id) && remaining_voters(guard, node_id).is_empty() {
             return Err(ApiError::Refused {
                 kind: Refusal::Conflict,
-                detail: "none of the remaining servers is a voter".to_owned(),
+                detail: "none of the remaining servers is a voter. Add a server first (`mintmark token server`); after a \
+                         compromise, see `mintmark help runbooks/compromise`".to_owned(),
             });
         }
         check_quorum(guard, request).await?;

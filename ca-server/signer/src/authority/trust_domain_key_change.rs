@@ -4,7 +4,7 @@
 //! for each server's current key, so servers do not need to request new certificates.
 //! `mintmark_state::State::key_change` determines when a new key is due and how servers switch to it.
 
-use crate::vault::keyring::{Keyring, KeyringError};
+use crate::vault::keyring::{Keyring, KeyringError, SealedTrustDomainKey};
 use crate::vault::trust_domain_key::{
     TRUST_DOMAIN_KEY_RECORD, TrustDomainKey, TrustDomainKeyError,
 };
@@ -17,7 +17,7 @@ use mintmark_proto::mintmark::state::v1::{
     PeerCertificate, TrustDomainKey as KeyRecord, WrappedDataKey,
 };
 
-use mintmark_state::State;
+use mintmark_state::{FORMAT_KEY_REVOCATIONS, State};
 
 /// The inputs for a new key, copied out of the state.
 #[derive(Debug)]
@@ -28,6 +28,8 @@ pub(super) struct TrustDomainKeyDraft {
     data_key: WrappedDataKey,
     /// The current peer certificates of all servers.
     servers: Vec<PeerCertificate>,
+    /// The key to revoke, if the format supports that.
+    outgoing: Option<SealedTrustDomainKey>,
 }
 
 impl TrustDomainKeyDraft {
@@ -42,12 +44,17 @@ impl TrustDomainKeyDraft {
             node_id: server.node_id,
             certificate: server.peer_certificate.clone(),
         });
+        // A draft from a state that has moved on must not revoke the new key: refused commands stay in the Raft log.
+        let revokes =
+            state.format_version() >= FORMAT_KEY_REVOCATIONS && state.needs_next_trust_domain_key();
+        let outgoing = revokes.then(|| SealedTrustDomainKey::find(state, node_id));
         Ok(Self {
             trust_domain: state.trust_domain().ok_or_else(missing)?.clone(),
             epoch: state.epoch(),
             cluster_id: state.cluster_id().ok_or_else(missing)?,
             data_key: data_key.ok_or(KeyringError::NoWrappedDataKey)?.clone(),
             servers: servers.collect(),
+            outgoing: outgoing.transpose()?,
         })
     }
 
@@ -62,6 +69,10 @@ impl TrustDomainKeyDraft {
     ) -> Result<command::Body, KeyringError> {
         // Fail before generating a key if this server is sealed.
         let data_key = keyring.vault.data_key(&self.cluster_id, &self.data_key)?;
+        let revocation = match &self.outgoing {
+            Some(sealed) => Some(keyring.trust_domain_key(sealed)?.revoke()?),
+            None => None,
+        };
         let key = TrustDomainKey::generate(&self.trust_domain, entropy)?;
         let pin = key.pin()?;
         let certify = |server: &PeerCertificate| -> Result<PeerCertificate, TrustDomainKeyError> {
@@ -94,6 +105,7 @@ impl TrustDomainKeyDraft {
                 }),
                 record: Some(record),
                 certificates: certificates?,
+                revocation,
             },
         ))
     }

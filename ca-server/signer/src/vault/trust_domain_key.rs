@@ -7,8 +7,8 @@ use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::key_manager::KeyError;
 use mintmark_identity::statement::{
-    StatementError, StatementSignatures, TrustDomainKeyPin, sign_backup, sign_trust_statement,
-    trust_domain_key_pin,
+    StatementError, StatementSignatures, TrustDomainKeyPin, sign_backup, sign_revocation,
+    sign_trust_statement, trust_domain_key_pin,
 };
 use mintmark_identity::svid::x509::authority::{
     CaCertificate, CaCertificateError, SelfSignError, self_signed_authority,
@@ -20,6 +20,7 @@ use mintmark_identity::svid::x509::prepare::{ProfileError, SignError};
 use mintmark_identity::svid::x509::serial::Serial;
 use mintmark_identity::svid::x509::subject::CaSubject;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::mintmark::state::v1::KeyRevocation;
 use thiserror::Error;
 use zeroize::Zeroizing;
 
@@ -43,6 +44,8 @@ pub enum TrustDomainKeyError {
     Sign(#[source] SignError),
     #[error("cannot parse the certificate of server {0}")]
     UnreadablePeerCertificate(u64),
+    #[error("cannot sign the revocation of the trust-domain key")]
+    Revoke(#[source] StatementError),
     /// The key lacks its ML-DSA-65 half.
     #[error("the trust-domain key has no alternative (ML-DSA) key")]
     NotHybrid,
@@ -111,6 +114,18 @@ impl TrustDomainKey {
 
     pub fn sign_backup(&self, sha256: &[u8; 32]) -> Result<StatementSignatures, StatementError> {
         sign_backup(&self.key, sha256)
+    }
+
+    /// Signs this key's own revocation.
+    pub fn revoke(&self) -> Result<KeyRevocation, TrustDomainKeyError> {
+        let pin = self.pin()?;
+        let signatures = sign_revocation(&self.key, &pin).map_err(TrustDomainKeyError::Revoke)?;
+        Ok(KeyRevocation {
+            pin: pin.to_vec(),
+            certificate: self.certificate().to_vec(),
+            native_signature: signatures.native,
+            alternative_signature: signatures.alternative,
+        })
     }
 
     /// Issues a peer certificate for a server's key. It does not expire, because committed cluster membership

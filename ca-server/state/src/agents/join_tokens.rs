@@ -116,13 +116,12 @@ impl JoinTokens {
         }
     }
 
-    /// Drops the unused tokens created by these operators.
-    fn drop_unused_of(&mut self, makers: &BTreeSet<String>) {
-        let is_theirs = |token: &JoinToken| {
-            token.consumed_by_spki_sha256.is_empty() && makers.contains(&token.created_by)
-        };
-        let theirs = self.by_hash.iter().filter(|(_, token)| is_theirs(token));
-        for hash in theirs.map(|(hash, _)| *hash).collect::<Vec<_>>() {
+    /// Drops the unused tokens that match.
+    pub(crate) fn drop_unused(&mut self, matches: impl Fn(&JoinToken) -> bool) {
+        let is_dropped =
+            |token: &JoinToken| token.consumed_by_spki_sha256.is_empty() && matches(token);
+        let dropped = self.by_hash.iter().filter(|(_, token)| is_dropped(token));
+        for hash in dropped.map(|(hash, _)| *hash).collect::<Vec<_>>() {
             self.remove(&hash);
         }
     }
@@ -288,7 +287,8 @@ impl State {
         };
         let out = makers.into_iter().filter(is_out).map(str::to_owned);
         let out: BTreeSet<String> = out.collect();
-        self.tokens.drop_unused_of(&out);
+        self.tokens
+            .drop_unused(|token| out.contains(&token.created_by));
     }
 
     /// An alias is either a workload ID or, for a server join token, the servers' ID. A server that joins receives

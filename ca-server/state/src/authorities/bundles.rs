@@ -2,7 +2,8 @@
 //!
 //! The sequence number is epoch · 2^40 + n, where n increases by one whenever the rest of the bundle changes. Since
 //! format 5, it also increases when the cluster's own authorities change, because the bundle does not reflect those
-//! changes under an upstream root. It does not change otherwise. Bundle encodings are in `mintmark_identity`.
+//! changes under an upstream root. Since format 9, it increases when the trust-domain key is replaced. It does not
+//! change otherwise. Bundle encodings are in `mintmark_identity`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -200,9 +201,10 @@ impl State {
         // An authority counts as published even if its root was already in the bundle.
         let sequence = self.bundle_sequence();
         self.authorities.record_bundle_sequence(sequence);
+        self.record_safe_bundle(context);
     }
 
-    /// Announces the cluster's own authorities to agents, which older formats did not do.
+    /// Republishes the bundle with the next sequence number, so that agents receive and acknowledge it again.
     pub(crate) fn announce_cluster_trust(&mut self, context: &mut ApplyContext<'_>) {
         let clusters = self.cluster.as_mut();
         if let Some(cluster) = clusters.filter(|one| !one.bundle().trust.bundle().is_empty()) {

@@ -315,6 +315,9 @@ impl State {
         self.tokens
             .expire_consumed_by(&format!("server/{id}"), context.now);
         self.append_leaf(context, server_leaf(context, "server.remove", id));
+        if body.compromised {
+            self.void_exposed_credentials(context, id);
+        }
         context.emit(Event::ServersChanged);
         Ok(CommandResult::default())
     }
@@ -336,6 +339,7 @@ impl State {
             self.vault.mark_exposed(known);
             if is_compromised {
                 self.keys.mark_exposed();
+                self.void_exposed_tokens();
             }
         }
         if is_compromised {

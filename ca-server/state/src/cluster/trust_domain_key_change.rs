@@ -13,8 +13,10 @@ use mintmark_proto::mintmark::raft::v1::{
     CommandResult, ConfirmTrustDomainKey, Refusal, RemoveServer, ReplaceTrustDomainKey,
 };
 use mintmark_proto::mintmark::state::v1::{
-    AttestedNode, KeyChange, Server, Snapshot, TrustDomainKey,
+    AttestedNode, CompromiseResponse, KeyChange, KeyRevocation, Server, Snapshot, TrustDomainKey,
 };
+use mintmark_proto::statement::{KEY_REVOCATION_BYTES_MAX, KEY_REVOCATIONS_MAX};
+use prost::Message as _;
 
 use crate::State;
 use crate::cluster::data_key::next_data_key_step;
@@ -24,7 +26,9 @@ use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::event::Event;
-use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_ROTATION_DEADLINES};
+use crate::core::format::{
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_KEY_REVOCATIONS, FORMAT_ROTATION_DEADLINES,
+};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 /// The key's audit subject.
@@ -37,6 +41,9 @@ pub(crate) struct TrustDomainKeyStatus {
     change: Option<KeyChange>,
     /// Whether the current key may be compromised.
     may_be_exposed: bool,
+    /// Oldest first. Until the servers switch, the last one is for the current key.
+    revocations: Vec<KeyRevocation>,
+    pub(super) response: Option<CompromiseResponse>,
 }
 
 impl TrustDomainKeyStatus {
@@ -44,12 +51,16 @@ impl TrustDomainKeyStatus {
         Self {
             change: snapshot.key_change.clone(),
             may_be_exposed: snapshot.trust_domain_key_known_outside,
+            revocations: snapshot.key_revocations.clone(),
+            response: snapshot.compromise_response,
         }
     }
 
     pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
         snapshot.key_change = self.change.clone();
         snapshot.trust_domain_key_known_outside = self.may_be_exposed;
+        snapshot.key_revocations.clone_from(&self.revocations);
+        snapshot.compromise_response = self.response;
     }
 
     pub(crate) fn may_be_exposed(&self) -> bool {
@@ -99,6 +110,7 @@ impl State {
         }
         self.record_authority_compromise(context.now);
         self.append_leaf(context, leaf);
+        self.void_exposed_credentials(context, id);
         context.emit(Event::ServersChanged);
         Ok(CommandResult::default())
     }
@@ -138,17 +150,44 @@ impl State {
                 "a certificate is empty or too long",
             ));
         }
+        self.record_key_revocation(body.revocation.as_ref())?;
         self.vault.put_record(record);
-        self.keys = TrustDomainKeyStatus {
-            change: Some(KeyChange {
-                other: Some(key),
-                certificates: body.certificates.clone(),
-                ..KeyChange::default()
-            }),
-            may_be_exposed: false,
-        };
+        self.keys.change = Some(KeyChange {
+            other: Some(key),
+            certificates: body.certificates.clone(),
+            ..KeyChange::default()
+        });
+        self.keys.may_be_exposed = false;
         self.note_key_step(context, "prepare");
         Ok(CommandResult::default())
+    }
+
+    /// Stores the revocation of the current key, without which agents would reject its successor.
+    fn record_key_revocation(&mut self, revocation: Option<&KeyRevocation>) -> Decision<()> {
+        if self.format_version() < FORMAT_KEY_REVOCATIONS {
+            return Ok(());
+        }
+        let current = self.trust_domain_key().map(|key| &key.spki_sha256);
+        let Some(revocation) = revocation.filter(|one| Some(&one.pin) == current) else {
+            let detail = "the revocation of the current trust-domain key is missing";
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
+        };
+        if revocation.encoded_len() > KEY_REVOCATION_BYTES_MAX {
+            return Err(CommandRefusal::invalid("the revocation is too long"));
+        }
+        let all = &mut self.keys.revocations;
+        // A restore may have abandoned an earlier attempt.
+        all.retain(|one| one.pin != revocation.pin);
+        all.push(revocation.clone());
+        all.drain(..all.len().saturating_sub(KEY_REVOCATIONS_MAX));
+        Ok(())
+    }
+
+    /// Returns the revocations of the latest trust-domain keys that are no longer in use.
+    pub fn key_revocations(&self) -> impl Iterator<Item = &KeyRevocation> {
+        let current = self.trust_domain_key().map(|key| &key.spki_sha256);
+        let all = self.keys.revocations.iter();
+        all.filter(move |one| Some(&one.pin) != current)
     }
 
     fn confirm_trust_domain_key(
@@ -201,6 +240,11 @@ impl State {
         self.note_key_step(context, "switch");
         // Notify agents of the new pin.
         context.emit(Event::SettingsChanged);
+        if self.format_version() >= FORMAT_KEY_REVOCATIONS {
+            // An agent's acknowledgement of this bundle shows that it has saved the new pin.
+            self.announce_cluster_trust(context);
+            self.record_safe_bundle(context);
+        }
     }
 
     /// Abandons the rotation when an epoch starts with a single server, which trusts only one key.
@@ -290,7 +334,10 @@ impl ReplicatedCommand for ReplaceTrustDomainKey {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_AUTHORITY_REPLACEMENT,
+            min_format: match self.revocation {
+                Some(_) => FORMAT_KEY_REVOCATIONS,
+                None => FORMAT_AUTHORITY_REPLACEMENT,
+            },
             senders: vec![Sender::Server],
             permission: Needs::NoRole,
             review: Review::Exempt,

@@ -66,6 +66,15 @@ impl Operators {
         }
     }
 
+    /// Ends all sessions except that of the operator with this SPIFFE ID.
+    pub(crate) fn end_other_sessions(&mut self, spiffe_id: &str, now: Timestamp) {
+        let spared = SpiffeId::parse(spiffe_id).ok();
+        let spared = spared.as_ref().and_then(SpiffeId::operator);
+        for (_, operator) in self.0.iter_mut().filter(|(id, _)| Some(**id) != spared) {
+            operator.session_until = operator.session_until.min(now);
+        }
+    }
+
     /// Ends the sessions of all users of the identity provider.
     pub(crate) fn end_sso_sessions(&mut self, now: Timestamp) {
         let operators = self.0.values_mut();

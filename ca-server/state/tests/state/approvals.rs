@@ -11,9 +11,9 @@ use mintmark_proto::mintmark::approval::v1::{
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, BanAgent, ChangeApprovalRule, ChangeSettings, ConfirmGrant, CreateApiKey,
+    Actor, AdmitServer, BanAgent, ChangeApprovalRule, ChangeSettings, ConfirmGrant, CreateApiKey,
     CreateJoinToken, DenyAction, EnableGovernance, OpenRequest, PruneExpired, RaiseFormat, Refusal,
-    RotateApiKey, TaintAuthority, WithholdAccess,
+    RemoveServer, RotateApiKey, TaintAuthority, WithholdAccess,
 };
 use mintmark_proto::mintmark::state::v1::{
     ApiKey, Entry, Grant, JoinToken, KeyedSecret, Provider, Role,
@@ -991,4 +991,35 @@ fn whatever_people_do_the_log_shows_the_approvals() {
         carried_out += log.carried_out();
     }
     assert!(carried_out > 100, "{carried_out}");
+}
+
+#[test]
+fn a_compromise_voids_pending_requests_and_all_sessions_but_the_reporters() {
+    let mut place = Place::new(needs(1));
+    let admit = AdmitServer {
+        server: Some(server(0, "two")),
+        ..AdmitServer::default()
+    };
+    place
+        .cluster
+        .accept(server_actor(1), Body::AdmitServer(admit));
+    place.ask(BOB, 1, taint());
+    place.ask(
+        ALICE,
+        2,
+        Body::RemoveServer(RemoveServer {
+            node_id: 2,
+            compromised: true,
+        }),
+    );
+    place.approve(BOB, 2);
+    let (state, now) = (&place.cluster.state, place.cluster.timestamp());
+    assert!(state.server(2).unwrap().compromised);
+    assert_eq!(place.request(1).state(), RequestState::Void);
+    assert_ne!(place.request(2).state(), RequestState::Void);
+    let signed_in = state.operators().filter(|one| now < one.session_until);
+    assert_eq!(
+        Vec::from_iter(signed_in.map(|one| one.id.to_string())),
+        [id_from_byte(ALICE)]
+    );
 }

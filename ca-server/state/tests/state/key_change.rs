@@ -2,14 +2,18 @@
 
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    AcknowledgeBundle, AdmitServer, ConfirmTrustDomainKey, ForgetServer, RaiseFormat, Refusal,
-    RemoveServer, RenewPeerKey, ReplaceTrustDomainKey, RetirePeerKey,
+    AcknowledgeBundle, AdmitServer, ConfirmTrustDomainKey, CreateJoinToken, ForgetServer,
+    RaiseFormat, Refusal, RemoveServer, RenewPeerKey, ReplaceTrustDomainKey, RetirePeerKey,
     acknowledge_bundle::Acknowledgement,
 };
-use mintmark_proto::mintmark::state::v1::{PeerCertificate, Server, TrustDomainKey};
+use mintmark_proto::mintmark::state::v1::{
+    JoinToken, KeyRevocation, PeerCertificate, Server, TrustDomainKey,
+};
 use mintmark_queries::rotation::{RotationStep, due_steps};
 use mintmark_state::testing::*;
-use mintmark_state::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_POST_QUANTUM, PeerKeyStep, State};
+use mintmark_state::{
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_KEY_REVOCATIONS, FORMAT_POST_QUANTUM, PeerKeyStep, State,
+};
 
 /// Three servers with certificates, the third about to be removed.
 fn three() -> TestCluster {
@@ -61,6 +65,7 @@ fn next_key(cluster: &TestCluster, servers: &[u64]) -> Body {
                 certificate: vec![42, u8::try_from(*node_id).unwrap()],
             })
             .collect(),
+        revocation: None,
     })
 }
 
@@ -355,4 +360,76 @@ fn a_peer_key_is_renewed_only_under_a_settled_trust_domain_key() {
     cluster.refuse(server_actor(2), early, Refusal::Stale);
     let body = Body::RenewPeerKey(renew(&cluster, 1));
     cluster.accept(server_actor(2), body);
+}
+
+fn three_in_format(format: u32) -> TestCluster {
+    let mut cluster = three();
+    cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    cluster
+}
+
+const FORGET: Body = Body::ForgetServer(ForgetServer { node_id: 3 });
+
+#[test]
+fn a_compromise_voids_unused_tokens_since_format_9() {
+    // A token is created before each of the removal, the departure and a later report.
+    for (format, is_known_early, expected) in [
+        (FORMAT_KEY_REVOCATIONS, true, [0, 0, 1]),
+        (FORMAT_KEY_REVOCATIONS, false, [1, 2, 0]),
+        (FORMAT_KEY_REVOCATIONS - 1, true, [1, 2, 3]),
+    ] {
+        let mut cluster = three_in_format(format);
+        let steps = [
+            (1, local_actor(), remove(3, is_known_early)),
+            (2, server_actor(1), FORGET),
+            (3, local_actor(), remove(3, true)),
+        ];
+        let left = steps.map(|(byte, actor, body)| {
+            let token = Some(JoinToken {
+                token_sha256: vec![byte; 32],
+                expires_at_ms: cluster.now + HOUR,
+                ..JoinToken::default()
+            });
+            let create = CreateJoinToken {
+                token,
+                ..CreateJoinToken::default()
+            };
+            cluster.accept(local_actor(), Body::CreateJoinToken(create));
+            cluster.accept(actor, body);
+            cluster.state.join_token_count()
+        });
+        assert_eq!(left, expected, "format {format}");
+    }
+}
+
+#[test]
+fn the_revocation_is_required_and_is_published_with_a_new_bundle_at_the_switch() {
+    let mut cluster = three_in_format(FORMAT_KEY_REVOCATIONS);
+    cluster.accept(local_actor(), remove(3, true));
+    cluster.accept(server_actor(1), FORGET);
+    let mut body = next_key(&cluster, &[1, 2]);
+    cluster.refuse(server_actor(1), body.clone(), Refusal::Stale);
+    if let Body::ReplaceTrustDomainKey(body) = &mut body {
+        let pin = cluster
+            .state
+            .trust_domain_key()
+            .unwrap()
+            .spki_sha256
+            .clone();
+        body.revocation = Some(KeyRevocation {
+            pin,
+            ..KeyRevocation::default()
+        });
+    }
+    cluster.accept(server_actor(1), body);
+    let sequence = cluster.state.bundle_sequence();
+    for node_id in [1, 2] {
+        assert_eq!(cluster.state.key_revocations().count(), 0);
+        cluster.accept(server_actor(node_id), confirm(node_id, false));
+    }
+    let state = State::decode(&cluster.state.encode()).unwrap();
+    assert_eq!(state.key_revocations().count(), 1);
+    assert_eq!(state.bundle_sequence(), sequence + 1);
+    let response = state.compromise_response().unwrap();
+    assert_eq!(response.safe_sequence, 0, "the stolen authorities remain");
 }

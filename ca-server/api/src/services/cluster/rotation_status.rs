@@ -6,7 +6,8 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::state::v1::Replacement;
 use mintmark_queries::compromise::{
-    stranded_agents, trusted_through_root_until, unfinished_response,
+    exposed_api_key_count, exposed_secret_count, legacy_agents_with_outdated_pin, stranded_agents,
+    trusted_through_root_until, unfinished_response,
 };
 use mintmark_queries::replacement_progress::{
     AuthorityKindProgress, ReplacementPhase, replacement_progress,
@@ -39,7 +40,21 @@ impl RotationView<'_> {
             stranded_agents: listed.map(|node| node.agent_id.clone()).collect(),
             stranded_agent_count: stranded.len() as u64,
             outdated_pin_count: self.state.agents_with_outdated_pin().count() as u64,
+            exposure: Some(self.exposure()),
         })
+    }
+
+    fn exposure(&self) -> wire::Exposure {
+        let legacy = || legacy_agents_with_outdated_pin(self.state);
+        let listed = legacy().take(LISTED_AGENTS_MAX);
+        wire::Exposure {
+            credentials_voided: self.state.compromise_response().is_some(),
+            secret_count: exposed_secret_count(self.state) as u64,
+            api_key_count: exposed_api_key_count(self.state, self.now) as u64,
+            legacy_agents: listed.map(|node| node.agent_id.clone()).collect(),
+            legacy_agent_count: legacy().count() as u64,
+            has_archive: !self.state.audit_storage().parts.is_empty(),
+        }
     }
 
     fn progress(&self, replacement: &Replacement) -> wire::Replacement {

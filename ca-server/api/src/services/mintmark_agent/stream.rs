@@ -278,6 +278,7 @@ impl Session {
             let agents = u32::try_from(self.push_streams.agent_count()).unwrap_or(u32::MAX);
             Body::Update(wire::Update {
                 statement_spread_ms: agents.saturating_mul(STATEMENT_INTERVAL_MS),
+                key_revocations: self.told.take_key_revocations(&mut self.begin),
                 ..news.into_wire()
             })
         });
