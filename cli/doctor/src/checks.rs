@@ -9,6 +9,7 @@ mod credentials;
 pub mod daemon;
 mod entries;
 pub mod entry_names;
+pub mod exposure;
 mod federation;
 mod issuance;
 mod issuer;

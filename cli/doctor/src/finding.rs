@@ -21,6 +21,7 @@ const CLUSTER_FINDING_IDS: &[&str] = &[
     "pins",
     "rotation",
     "stranded",
+    "exposed",
     "quorum",
     "servers",
     "agents",

@@ -41,8 +41,9 @@ A running server stops automatically, and its data cannot be used again. The clu
 authorities and the data key of its vault, because the removed server may still hold them. To replace
 a running server, add the new one first with `mintmark token server`.
 
-If the server was compromised, add --compromised to also revoke every key that it held, within five
-minutes. Nodes that are offline meanwhile need the new pin, and a server that stays down is removed too.
+If the server was compromised, add --compromised to also revoke its authorities and the trust-domain key
+within five minutes. Unused join tokens, pending requests and other operators' sessions become void.
+Nodes that are offline meanwhile need the new pin, and a server that stays down is removed too.
 This also works after the server has been removed. See `mintmark help runbooks/compromise`.
 
 If a server is only temporarily down, restart it instead. The command fails if the remaining reachable servers would not

@@ -1,7 +1,7 @@
 //! The servers' own key after a compromise.
 
 use chaos_tests::real_processes::cluster::WAIT_MAX;
-use chaos_tests::real_processes::{init_cluster, wait};
+use chaos_tests::real_processes::{binary, init_cluster, release, wait};
 
 use crate::advice::machine;
 
@@ -32,4 +32,47 @@ fn the_key_is_replaced_when_all_servers_run_and_the_agents_have_its_pin() {
     cluster.stop("agent");
     cluster.start("agent");
     first.is_rid_of("pins");
+}
+
+#[test]
+fn a_single_server_is_replaced_and_what_it_exposed_is_reported_until_it_is_safe() {
+    let mut cluster = init_cluster::start_cluster(&["server-1"]);
+    let old = release::RELEASE_0_5.binary();
+    cluster.stop("agent");
+    cluster.set_daemon_binary("agent", old);
+    cluster.start("agent");
+    let stolen = machine(&cluster, "server-1");
+    stolen.runs("echo old | mintmark secret create db --owner ops");
+    stolen.runs("mintmark governance enable --who oidc:group:admins");
+    stolen.runs("mintmark key create deploy --ttl 1d");
+    let refusal = stolen.fails("mintmark cluster remove 1 --compromised");
+    assert!(refusal.contains("`mintmark token server`"), "{refusal}");
+
+    let invitation = init_cluster::join_line(&cluster, "server-1");
+    init_cluster::run_join_line(&cluster, "server-2", &invitation);
+    cluster.start("server-2");
+    cluster.wait_until_issuing(Some("server-2"));
+    wait::wait_until("the new server votes", WAIT_MAX, || {
+        let status = cluster.run_json_on(Some("server-2"), &["cluster", "status"])?;
+        (status["members"][1]["voter"] == true).then_some(())
+    });
+    let clean = machine(&cluster, "server-2");
+    let output = clean.runs("mintmark cluster remove 1 --compromised --wait");
+    for label in ["old agents", "voided", "secrets", "API keys", "log key"] {
+        assert!(output.contains(&format!("\n{label} ")), "{output}");
+    }
+    assert!(!output.contains("skipped"), "{output}");
+
+    clean.is_told("pins", "critical");
+    cluster.stop("agent");
+    cluster.set_daemon_binary("agent", binary::mintmark_binary());
+    cluster.start("agent");
+    clean.is_told("pins", "warning");
+
+    let advice = clean.is_told("exposed", "warning");
+    for command in chaos_tests::real_processes::machine::commands(&advice) {
+        let command = command.replace("NAME", "db").replace("ID", "deploy");
+        clean.runs(&format!("echo new | {command}"));
+    }
+    clean.is_rid_of("exposed");
 }

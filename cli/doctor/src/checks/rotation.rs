@@ -6,7 +6,7 @@ use mintmark_cli_common::rotation_progress::{
 };
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
-use mintmark_proto::mintmark::cluster::v1::{Replacement, Status};
+use mintmark_proto::mintmark::cluster::v1::{Exposure, Replacement, Status};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::transport::Channel;
 
@@ -32,17 +32,29 @@ fn listed_parties(status: &Status) -> Vec<&[String]> {
             .iter()
             .map(|one| one.stranded_agents.as_slice()),
     );
+    lists.extend(exposure(status).map(|all| all.legacy_agents.as_slice()));
     lists.extend(running_rotations(status).flat_map(awaited_parties));
     lists
 }
 
 fn named_findings(status: &Status, names: &PartyNames) -> Vec<Finding> {
-    let compromise = unfinished_compromise(status, names)
-        .unwrap_or_else(|| Finding::ok("compromise", "no key in use is marked as compromised"));
+    let compromise = unfinished_compromise(status, names).unwrap_or_else(|| {
+        Finding::ok(
+            "compromise",
+            "the servers use no key that is marked as compromised",
+        )
+    });
     let mut findings = vec![compromise, pins(status, names)];
     findings.extend(stalled_rotation(status, names));
     findings.extend(stranded(status, names));
+    findings.extend(exposure(status).and_then(super::exposure::finding));
     findings
+}
+
+/// Returns `None` without a compromise, and for servers of release 0.5.
+#[must_use]
+pub fn exposure(status: &Status) -> Option<&Exposure> {
+    status.compromise.as_ref()?.exposure.as_ref()
 }
 
 fn compromise_response(status: &Status) -> Option<&Replacement> {
@@ -205,14 +217,16 @@ fn stalled_rotation(status: &Status, names: &PartyNames) -> Option<Finding> {
 
 fn stranded(status: &Status, names: &PartyNames) -> Option<Finding> {
     let compromise = status.compromise.as_ref()?;
-    // Until the key is replaced, the advice would contain the stolen key's pin.
-    if compromise.stranded_agents.is_empty() || status.trust_domain_key_outdated {
+    // Any earlier, the advice would contain the stolen key's pin, or a pin that still vouches for a stolen authority.
+    if compromise.stranded_agents.is_empty() || has_compromised_keys(status) {
         return None;
     }
     let nodes = names.list(&compromise.stranded_agents, compromise.stranded_agent_count);
-    let what = format!("nodes missed the replacement of the compromised keys: {nodes}");
+    let what = format!(
+        "nodes missed the replacement of the compromised keys, and are not safe yet: {nodes}"
+    );
     let finding = Finding::new("stranded", Severity::Warning, what).with_reason(
-        "such an agent still trusts the stolen keys, and cannot authenticate the servers",
+        "such an agent still trusts the stolen keys, so the removed server can take it over",
     );
     Some(finding.fix(set_pin_advice(status)))
 }
@@ -220,6 +234,17 @@ fn stranded(status: &Status, names: &PartyNames) -> Option<Finding> {
 fn pins(status: &Status, names: &PartyNames) -> Finding {
     if status.outdated_pins.is_empty() {
         return Finding::ok("pins", "no agent has reported an outdated pin");
+    }
+    if let Some(all) = exposure(status).filter(|all| all.legacy_agent_count > 0) {
+        let nodes = names.list(&all.legacy_agents, all.legacy_agent_count);
+        let what = format!(
+            "agents older than release 0.6 pin a stolen key, and are not safe yet: {nodes}"
+        );
+        return Finding::new("pins", Severity::Critical, what)
+            .with_reason(
+                "such an agent obeys its configured pin, so the removed server can take it over",
+            )
+            .fix(set_pin_advice(status));
     }
     let total = status
         .compromise
@@ -229,15 +254,20 @@ fn pins(status: &Status, names: &PartyNames) -> Finding {
     let what = format!("the configuration of {nodes} pins an earlier trust-domain key");
     Finding::new("pins", Severity::Warning, what)
         .with_reason(
-            "an agent with an outdated pin cannot reconnect if its bundle expires during an outage",
+            "such an agent trusts the stolen key if it loses its data directory, or runs a release before 0.6",
         )
         .fix(set_pin_advice(status))
 }
 
 fn set_pin_advice(status: &Status) -> String {
     let pin = hex::encode(&status.trust_domain_key_pin);
+    let when = if has_compromised_keys(status) {
+        "once `compromise` is no longer critical, "
+    } else {
+        ""
+    };
     format!(
-        "set trust_domain_key = \"{pin}\" in its configuration, replacing the old pin, and restart it"
+        "{when}set trust_domain_key = \"{pin}\" in its configuration, replacing the old pin, and restart it"
     )
 }
 

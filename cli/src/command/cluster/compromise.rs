@@ -5,7 +5,8 @@ use mintmark_cli_common::party_names::PartyNames;
 use mintmark_client::failure::{Failure, invalid_response_error};
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
-use mintmark_doctor::checks::rotation::{REPLACE_ROOT, has_compromised_keys};
+use mintmark_doctor::checks::exposure::exposure_lines;
+use mintmark_doctor::checks::rotation::{REPLACE_ROOT, exposure, has_compromised_keys};
 use mintmark_proto::mintmark::cluster::v1::{RemoveServerResponse, Status};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::transport::Channel;
@@ -17,8 +18,10 @@ use crate::command::federation::partners::{AuthorityChange, fetch_notice};
 pub const NOT_LEFT_YET: &str = "it will be removed once a majority of the other servers is reachable: see `mintmark cluster status`";
 const ROTATE_MANUALLY: &str =
     "rotate all authorities that it had access to: `mintmark authority rotate --wait`";
-const IN_PROGRESS: &str = "the cluster revokes every key that it held within five minutes. Until then, `mintmark doctor` \
-     shows the progress\nas a critical finding";
+const IN_PROGRESS: &str = "the cluster revokes its authorities and the trust-domain key within five minutes. Until then, no \
+     node is safe,\nand `mintmark doctor` shows the progress as a critical finding";
+/// How many polls without progress show that the remaining agents are offline.
+const QUIET_POLLS: u32 = 5;
 
 /// Returns the labelled lines that end the command's output.
 pub async fn follow(
@@ -37,7 +40,10 @@ pub async fn follow(
         return Ok(vec![("next", next.to_owned())]);
     };
     let (label, outlook) = match &status.compromise {
-        _ if wait => ("keys", "every key that it held is revoked"),
+        _ if wait => (
+            "keys",
+            "its authorities, the trust-domain key and the data key are replaced and revoked",
+        ),
         _ if !removed.has_left => ("next", NOT_LEFT_YET),
         Some(_) => ("next", IN_PROGRESS),
         None => ("next", ROTATE_MANUALLY),
@@ -50,6 +56,7 @@ pub async fn follow(
     let lists = [
         removed.pinned_agents.as_slice(),
         stranded.unwrap_or_default(),
+        exposure(&status).map_or(&[], |all| all.legacy_agents.as_slice()),
     ];
     let names = PartyNames::fetch(&channel, &status.members, &lists).await;
     lines.extend(manual_steps(&status, &removed.pinned_agents, &names));
@@ -57,6 +64,7 @@ pub async fn follow(
     let partners = fetch_notice(channel.clone(), change).await;
     lines.extend(partners.map(|notice| ("partners", notice)));
     lines.extend(fetch_pod_notices(channel, RootChange::Forced, context).await);
+    lines.extend(exposure_lines(exposure(&status)));
     Ok(lines)
 }
 
@@ -80,7 +88,7 @@ async fn wait_for_revocation(
             return Err(invalid_response_error(what).with_next_step(ROTATE_MANUALLY));
         };
         if !has_compromised_keys(&status) {
-            return Ok((channel, status));
+            return Box::pin(wait_for_agents((channel, status), context)).await;
         }
         match &compromise.replacement {
             Some(running) => watch.print_rotation(&channel, &status.members, running).await,
@@ -92,18 +100,39 @@ async fn wait_for_revocation(
     }
 }
 
+/// Lets the connected agents acknowledge the revocation, so that only the others are listed as unsafe.
+async fn wait_for_agents(
+    mut latest: (Channel, Status),
+    context: &Context,
+) -> Result<(Channel, Status), Failure> {
+    let unsafe_count = |status: &Status| {
+        status
+            .compromise
+            .as_ref()
+            .map_or(0, |one| one.stranded_agent_count)
+    };
+    let (mut fewest, mut quiet_polls) = (unsafe_count(&latest.1), 0);
+    while fewest > 0 && quiet_polls < QUIET_POLLS {
+        let polled = poll_status(context).await?;
+        quiet_polls += 1;
+        if unsafe_count(&polled.1) < fewest && !has_compromised_keys(&polled.1) {
+            (fewest, quiet_polls) = (unsafe_count(&polled.1), 0);
+            latest = polled;
+        }
+    }
+    Ok(latest)
+}
+
 fn manual_steps(
     status: &Status,
     pinned_agents: &[String],
     names: &PartyNames,
 ) -> Vec<(&'static str, String)> {
-    let set_pin = match status.trust_domain_key_outdated {
-        true => "once `mintmark cluster status` shows a new `join pin`, set it as trust_domain_key"
-            .to_owned(),
-        false => format!(
-            "set trust_domain_key = \"{}\"",
-            hex::encode(&status.trust_domain_key_pin)
-        ),
+    let set_pin = if has_compromised_keys(status) {
+        "when the keys are revoked, set trust_domain_key to the `join pin` from `mintmark cluster status`".to_owned()
+    } else {
+        let pin = hex::encode(&status.trust_domain_key_pin);
+        format!("set trust_domain_key = \"{pin}\"")
     };
     let mut steps = Vec::new();
     if !pinned_agents.is_empty() {
@@ -118,9 +147,17 @@ fn manual_steps(
     };
     if !compromise.stranded_agents.is_empty() {
         let nodes = names.list(&compromise.stranded_agents, compromise.stranded_agent_count);
-        let text =
-            format!("{nodes}\nThese nodes still trust the old keys. To reconnect them, {set_pin}");
+        let text = format!(
+            "{nodes}\nThese nodes are not safe yet: they still trust the stolen keys. On each, {set_pin}"
+        );
         steps.push(("skipped", text));
+    }
+    if let Some(all) = exposure(status).filter(|all| all.legacy_agent_count > 0) {
+        let nodes = names.list(&all.legacy_agents, all.legacy_agent_count);
+        let text = format!(
+            "{nodes}\nThese agents are older than release 0.6, and are not safe until they have the new pin"
+        );
+        steps.push(("old agents", text));
     }
     if compromise.root_trusted_until_ms != 0 {
         let until = format_unix_millis(compromise.root_trusted_until_ms);

@@ -22,7 +22,7 @@ pub struct RemoveArgs {
     /// Node ID of the server, from `mintmark cluster status`.
     #[arg(value_name = "NODE_ID", value_parser = clap::value_parser!(u64).range(1..))]
     node_id: u64,
-    /// Replace and revoke every key that the server held, without waiting for offline nodes.
+    /// Revoke the server's keys without waiting for offline nodes, void unused join tokens, and list the manual steps.
     #[arg(long)]
     compromised: bool,
     /// Show progress until the compromised keys are revoked.
