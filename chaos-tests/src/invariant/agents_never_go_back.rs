@@ -1,9 +1,10 @@
 //! An agent's state only advances: its position and bundle sequence never decrease, and after a
-//! restart they are at least the persisted values.
+//! restart they are at least the persisted values, unless its configured pin has changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mintmark_identity::statement::TrustDomainKeyPin;
 use node_agent::cache::state::{AgentState, ServerPosition};
 use tokio::sync::watch;
 
@@ -18,6 +19,7 @@ struct Last {
     life: watch::Receiver<Arc<AgentState>>,
     served: Place,
     kept: Place,
+    pin: Option<TrustDomainKeyPin>,
 }
 
 /// The property, and where each agent was.
@@ -41,13 +43,18 @@ impl Invariant for AgentsNeverGoBack {
                 self.last.remove(name);
                 continue;
             }
-            let before = self.last.get(name).map(|last| {
-                if last.life.same_channel(life) {
-                    last.served
-                } else {
-                    last.kept
-                }
-            });
+            let pin = input.world.agent_pins.get(name).copied();
+            let before = self
+                .last
+                .get(name)
+                .filter(|last| last.pin == pin)
+                .map(|last| {
+                    if last.life.same_channel(life) {
+                        last.served
+                    } else {
+                        last.kept
+                    }
+                });
             if before.is_some_and(|before| served.0 < before.0 || served.1 < before.1) {
                 return Err(format!("{name} went from {before:?} to {served:?}"));
             }
@@ -55,6 +62,7 @@ impl Invariant for AgentsNeverGoBack {
             let last = Last {
                 life: life.clone(),
                 served,
+                pin,
                 kept: kept.map_or((None, 0), |kept| {
                     (Some(kept.position), kept.bundle_sequence)
                 }),

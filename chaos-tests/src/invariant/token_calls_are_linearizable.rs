@@ -9,7 +9,7 @@ use crate::linearizability::join_token::{TokenModel, TokenOp, TokenOutcome, Toke
 use crate::oracle::{AttestationAttempt, AttestationOutcome, OperatorAnswer, OrderRecord};
 use crate::sim::agent::RACER_PREFIX;
 use crate::sim::machine::name_hash;
-use crate::sim::operator::{OperatorOrder, TOKEN_TTL};
+use crate::sim::operator::{OperatorOrder, TOKEN_TTL, is_compromised};
 
 /// Nanoseconds by which a server's clock may be wrong: more than any fault makes it.
 const SKEW: u64 = 20_000_000_000;
@@ -29,6 +29,11 @@ impl Invariant for TokenCallsAreLinearizable {
                 OperatorOrder::AgentToken(machine) => creation(token_of(machine), asked),
                 OperatorOrder::RacersToken(_) => creation(RACER_PREFIX, asked),
                 OperatorOrder::Ban { agent } => Some(end(input.world.machine_of(agent)?, asked)),
+                // This voids the token only if it is unused, and does so again when the server has left.
+                OperatorOrder::RemoveServer(id) if is_compromised(*id) => Some(ObservedCall {
+                    answered: None,
+                    ..end(RACER_PREFIX, asked)
+                }),
                 _ => None,
             })
             .collect();

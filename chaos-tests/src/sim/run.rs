@@ -17,6 +17,7 @@ mod long_outage;
 mod losing_power;
 mod migrating;
 mod registering;
+mod removed_server;
 mod server_removal;
 mod slow_conditions;
 mod suspending;
@@ -801,6 +802,7 @@ impl<'p> Simulation<'p> {
     /// Performs the operator's remaining recovery steps, and checks that the cluster is healthy.
     fn heals(&mut self) -> Result<(), String> {
         self.renew_pins();
+        self.renew_server_tokens();
         self.is_healthy()
     }
 

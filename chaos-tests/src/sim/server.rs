@@ -8,9 +8,13 @@
 use std::time::Duration;
 
 use ca_server::Server;
-use ca_server::config::{RawConfig, RawJoin, RawListen, RawRaft, RawSettings, RawSinkFile, RawTtl};
+use ca_server::config::{
+    Config, RawConfig, RawJoin, RawListen, RawRaft, RawSettings, RawSinkFile, RawTtl,
+};
+use ca_server::restore::restore_from_survivor;
 use futures_util::future::{OptionFuture, join as join_futures};
 use mintmark_federation::settings::RawFederation;
+use mintmark_runtime::Host;
 use mintmark_runtime::error_text::describe_with_causes;
 
 use super::approvers;
@@ -63,6 +67,9 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
     }
     let host = machine.start_process();
     world.trace_event(&name, "starts");
+    if world.lock().revived.contains_key(&name) {
+        return Box::pin(run_revived(world, name, host, config)).await;
+    }
     let mut server = match Server::start(host, config).await {
         Ok(server) => server,
         Err(error) => {
@@ -107,6 +114,19 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
     world.lock().ended.push((name, reason));
     Box::pin(server.shutdown(Duration::ZERO)).await;
     // The simulator freezes a host that returns, but this machine must refuse connections.
+    std::future::pending().await
+}
+
+/// Recovers a removed server into a cluster of its own, which neither the invariants nor the operator see.
+async fn run_revived(
+    world: SharedWorld,
+    name: String,
+    host: Host,
+    config: Config,
+) -> turmoil::Result {
+    restore_from_survivor(&host, &config, &[]).await?;
+    let _server = Server::start(host, config).await?;
+    world.lock().revived.insert(name, true);
     std::future::pending().await
 }
 

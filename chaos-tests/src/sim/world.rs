@@ -76,6 +76,8 @@ pub struct WorldState {
     pub bucket: Option<Arc<Bucket>>,
     /// The pin in each agent's configuration, by machine.
     pub agent_pins: BTreeMap<String, TrustDomainKeyPin>,
+    /// Removed servers that are recovered into a cluster of their own, and whether each has started.
+    pub revived: BTreeMap<String, bool>,
     /// When the driver last requested a run of `doctor` on every server.
     pub doctor_requested_at: Option<Duration>,
     /// How many unseal checks `doctor` has requested: one for each run and server.
@@ -121,6 +123,7 @@ impl SharedWorld {
                 key_services: None,
                 bucket: None,
                 agent_pins: BTreeMap::new(),
+                revived: BTreeMap::new(),
                 doctor_requested_at: None,
                 unseal_checks: 0,
                 truth: GroundTruth::default(),

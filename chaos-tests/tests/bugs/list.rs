@@ -55,7 +55,7 @@ const TAKEN_BACK: &str = "what is taken back is gone within a second";
 
 #[rustfmt::skip]
 /// All of them.
-pub const BUGS: [Bug; 41] = [
+pub const BUGS: [Bug; 43] = [
     // The log, and what is made of it.
     bug("log-not-synced", "Log entries are acknowledged without a sync.",
         &[EQUAL_STATE, NO_PROCESS_ENDS, HEALS, LEADERS_HAVE_ALL], 1),
@@ -98,6 +98,10 @@ pub const BUGS: [Bug; 41] = [
         &[HEALS], 193),
     bug("compromise-waits-for-all", "The replacement of stolen keys waits for a node that is offline.",
         &["stolen keys leave the fleet within five minutes"], 2).with("--compromise"),
+    bug("replaced-key-forgotten", "After a restart, an agent trusts the replaced key in its configuration again.",
+        &["a removed server stays powerless"], 2).with("--compromise"),
+    bug("new-pin-keeps-bundle", "An agent with a new pin keeps the bundle that the old pin vouched for.",
+        &["a removed server stays powerless"], 2).with("--compromise"),
     // Operators.
     bug("scope-by-letters", "A scope holds every path that begins with the same letters.",
         &[IN_ROLES], 25),

@@ -46,7 +46,7 @@ pub fn run_compromise(plan: &SimulationPlan) -> RunOutcome {
 }
 
 impl Simulation<'_> {
-    fn offline_nodes(&self) -> &'static [&'static str] {
+    pub(super) fn offline_nodes(&self) -> &'static [&'static str] {
         match self.plan.shape.seed.is_multiple_of(3) {
             true => &["agent-2", "agent-3"],
             false => &["agent-3"],
@@ -68,16 +68,14 @@ impl Simulation<'_> {
         }
         let node_id = 2;
         assert!(is_compromised(node_id));
-        self.lose_server(node_id);
+        let removed = self.lose_server(node_id).expect("it is a member");
         self.lose_server(5);
         // The command needs a leader.
         self.run_for(Duration::from_secs(5))?;
         self.run_order(OperatorOrder::RemoveServer(node_id))?;
         self.watch_revocation(&stolen)?;
-
-        for node in self.offline_nodes() {
-            self.sim.bounce(*node);
-        }
+        self.check_removed_server_is_powerless(&removed, &stolen)?;
+        self.renew_pins();
         self.run_for(Duration::from_secs(5))?;
         self.until(RETURNS, self.plan.shape.healing, |this| {
             this.heals()?;
@@ -98,14 +96,18 @@ impl Simulation<'_> {
             .at_end(at, &self.plan.shape, &self.views, &inner)
     }
 
-    /// Switches a server off for good, if the cluster has one with this ID.
-    fn lose_server(&mut self, node_id: u64) {
-        let found = self.node_ids.iter().find(|(_, id)| **id == node_id);
-        if let Some(name) = found.map(|(name, _)| name.clone()) {
-            stop(&name, true, &mut self.sim, &self.world);
-            self.dismissed.insert(name.clone());
-            self.gone.insert(name);
-        }
+    /// Switches a server off, if the cluster has one with this ID, and returns its machine.
+    fn lose_server(&mut self, node_id: u64) -> Option<String> {
+        let name = self
+            .node_ids
+            .iter()
+            .find(|(_, id)| **id == node_id)?
+            .0
+            .clone();
+        stop(&name, true, &mut self.sim, &self.world);
+        self.dismissed.insert(name.clone());
+        self.gone.insert(name.clone());
+        Some(name)
     }
 
     fn watch_revocation(&mut self, stolen: &BTreeSet<String>) -> Result<(), InvariantViolation> {
@@ -132,7 +134,11 @@ impl Simulation<'_> {
     }
 
     /// Names a running server or a workload that trusts a stolen key.
-    fn stolen_key_holder(&self, stolen: &BTreeSet<String>, except: &[&str]) -> Option<String> {
+    pub(super) fn stolen_key_holder(
+        &self,
+        stolen: &BTreeSet<String>,
+        except: &[&str],
+    ) -> Option<String> {
         let inner = self.world.lock();
         let trusts = |state: &State| {
             let mut known = stolen.iter().filter_map(|id| state.authority(id));

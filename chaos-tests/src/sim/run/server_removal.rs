@@ -32,6 +32,20 @@ impl Simulation<'_> {
         node_id.is_some_and(|node_id| is_compromised(*node_id))
     }
 
+    /// Invites a server again if it has not joined yet, and a compromise has voided its token and pin.
+    pub(super) fn renew_server_tokens(&mut self) {
+        let mut inner = self.world.lock();
+        let (current, count) = (inner.oracle.pin.map(hex::encode), inner.server_tokens.len());
+        inner.server_tokens.retain(|name, (_, pin)| {
+            self.node_ids.contains_key(name) || Some(&*pin) == current.as_ref()
+        });
+        let has_voided = inner.server_tokens.len() < count;
+        drop(inner);
+        if has_voided {
+            self.invite_again();
+        }
+    }
+
     /// Removes the servers that can never restart, and continues with a smaller cluster.
     pub(super) fn give_up_lost_servers(&mut self) -> Result<(), InvariantViolation> {
         let lost: Vec<String> = self.gone.iter().cloned().collect();
