@@ -15,6 +15,7 @@ mod agent;
 mod clock;
 mod disk;
 mod health;
+mod local_resources;
 mod network;
 mod stopping;
 mod sync;
