@@ -54,6 +54,7 @@ fn statement(key: &Key, position: (u64, u64)) -> VerifiedStatement {
         log_vkey: String::new(),
         lists_authorities: true,
         is_shared: false,
+        server_time: None,
     }
 }
 
