@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls_pki_types::CertificateDer;
+use tokio::io::AsyncReadExt as _;
 
 use crate::backoff::Backoff;
 use crate::drain::DrainWatch;
@@ -234,8 +235,13 @@ pub(crate) async fn establish_connection(
     let secured = Box::pin(async {
         let started = tokio::time::Instant::now();
         let hello = tls::read_client_hello(stream, handshake_timeout);
-        let hello = slot.unless_evicted(hello).await?;
-        let turn = slot.wait_for_handshake_turn().await?;
+        let mut hello = slot.unless_evicted(hello).await?;
+        // An agent queues at several busy servers, and leaves the others when one has served it.
+        let turn = tokio::select! {
+            biased;
+            error = wait_until_closed(&mut hello.io) => return Err(error.into()),
+            turn = slot.wait_for_handshake_turn() => turn?,
+        };
         let config = tls::with_default_server_alpn(source(), alpn);
         let remaining = handshake_timeout.saturating_sub(started.elapsed());
         let finish = slot.unless_evicted(tls::answer_client_hello(hello, config, remaining));
@@ -260,6 +266,21 @@ pub(crate) async fn establish_connection(
         info,
         slot,
     })
+}
+
+/// Completes when the peer closes the connection. Anything that it sends first is left in `stream`, and ends the watch.
+async fn wait_until_closed(stream: &mut BoxStream) -> io::Error {
+    let byte = match stream.read_u8().await {
+        Ok(byte) => byte,
+        Err(error) => return error,
+    };
+    let inner = std::mem::replace(stream, Box::new(tokio::io::empty()));
+    let (reader, writer) = tokio::io::split(inner);
+    *stream = Box::new(tokio::io::join(
+        io::Cursor::new([byte]).chain(reader),
+        writer,
+    ));
+    std::future::pending().await
 }
 
 /// When a connection must end.
@@ -355,6 +376,39 @@ mod tests {
         // 10, 20, … 640 ms, then five seconds of one each.
         let waited = began.elapsed();
         assert!(waited > Duration::from_secs(6) && waited < Duration::from_secs(7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_has_left_costs_no_handshake() {
+        let pki = tls::test_ca::TestCa::new();
+        let (client, server) = tokio::io::duplex(16 << 10);
+        let (name, timeout) = ("localhost".try_into().unwrap(), Duration::from_secs(1));
+        // The client sends its hello, and gives up.
+        tls::connect(Box::new(client), pki.client(None), name, timeout)
+            .await
+            .unwrap_err();
+        let peer = ConnectionPeer::Tcp(([192, 0, 2, 1], 1).into());
+        let admission =
+            ConnectionAdmission::new(&ConnectionLimits::default(), ListenerMetrics::default());
+        let slot = admission.admit(&peer, true).unwrap();
+        let source: ServerConfigSource = Arc::new(|| unreachable!("the hello was answered"));
+        let established =
+            establish_connection(Box::new(server), peer, slot, Some(&source), b"h2", timeout);
+        assert!(matches!(
+            established.await,
+            Err(EstablishError::HandshakeFailed(_))
+        ));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watching_for_a_close_consumes_no_data() {
+        let mut stream: BoxStream = Box::new(io::Cursor::new(b"early".to_vec()));
+        tokio::time::timeout(IDLE_GRACE, wait_until_closed(&mut stream))
+            .await
+            .unwrap_err();
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await.unwrap();
+        assert_eq!(text, "early");
     }
 
     fn lifetime(max_age: Option<u64>, drain: &DrainWatch) -> ConnectionLifetime {

@@ -29,7 +29,7 @@ const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of handshakes that each worker thread starts before it returns to serving established connections.
 const HANDSHAKES_PER_THREAD: usize = 16;
 /// How long a handshake may wait for CPU time under sustained load. During a burst, it may wait three times as long,
-/// which is still less than the agents' 5 s timeout.
+/// which is still less than the 5 s after which the CLI and older agents give up.
 const HANDSHAKE_QUEUE_WAIT: Duration = Duration::from_millis(1_400);
 /// How long a client without a certificate may wait for a free slot after its handshake. Closing the connection
 /// immediately would waste the handshake.
