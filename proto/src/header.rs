@@ -6,6 +6,9 @@ use sha2::{Digest as _, Sha256};
 #[cfg(feature = "services")]
 use tonic::metadata::{MetadataMap, MetadataValue};
 
+/// Response header of `Sync`: the milliseconds between heartbeats. The first heartbeat only follows the first update.
+pub const HEARTBEAT_INTERVAL_HEADER: &str = "mintmark-heartbeat-ms";
+
 /// The idempotency key of a mutating request, 32 hexadecimal digits.
 pub const IDEMPOTENCY_HEADER: &str = "mintmark-idempotency-key";
 /// The consistency level of a read: `local` (the default) or `linearizable`.

@@ -107,7 +107,7 @@ fn plain(stream: BoxStream) -> TlsClientStream {
     }
 }
 
-async fn secure(
+pub(crate) async fn secure(
     stream: BoxStream,
     address: &Address,
     source: &ClientConfigSource,

@@ -60,7 +60,9 @@ mod request_body;
 mod response_body;
 pub mod status;
 
-pub use self::channel::{ChannelOptions, DialTarget, NewTlsConnection, create_channel};
+pub use self::channel::{
+    ChannelOptions, DialTarget, NewTlsConnection, create_channel, single_connection_channel,
+};
 pub use self::close_policy::ClosePolicy;
 pub use self::introspection::{ReflectionError, ServiceHealth, with_health, with_reflection};
 

@@ -17,6 +17,7 @@ use mintmark_audit::published::{PublishedLog, TileError};
 use mintmark_fanout::{PushStreams, update};
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::header::HEARTBEAT_INTERVAL_HEADER;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
@@ -147,13 +148,18 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         let agent = permit.agent().cloned().ok_or_else(missing_agent_error)?;
         self.guard.rate_limit_report(&caller)?;
         let follower = StreamCaller::from_request(&request, Action::Sync);
-        Ok(Response::new(stream::serve_push_stream(
+        let mut response = Response::new(stream::serve_push_stream(
             self.clone(),
             follower,
             caller,
             agent,
             request.into_inner(),
-        )))
+        ));
+        response.metadata_mut().insert(
+            HEARTBEAT_INTERVAL_HEADER,
+            stream::HEARTBEAT_INTERVAL_MS.into(),
+        );
+        Ok(response)
     }
 
     async fn issue_x509(

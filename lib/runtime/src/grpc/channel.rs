@@ -9,16 +9,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::CertificateDer;
 use tonic::transport::{Channel, Endpoint};
 
 use super::ALPN_H2;
 pub use crate::dial::DialTarget;
-use crate::dial::dial;
-use crate::network::{BoxStream, Network};
+use crate::dial::{dial, secure};
+use crate::network::{Address, BoxStream, Network};
 #[cfg(doc)]
 use crate::tls;
+use crate::tls::ClientConfigSource;
 
 /// Information about a newly established TLS connection.
 #[derive(Clone)]
@@ -85,13 +87,7 @@ pub fn create_channel(
     target: DialTarget,
     options: ChannelOptions,
 ) -> Channel {
-    let endpoint = endpoint(&target)
-        // The dialer has a timeout for each of its two steps. This overall timeout also covers the HTTP/2 handshake.
-        .connect_timeout(options.connect_timeout.saturating_mul(3))
-        .timeout(options.response_timeout)
-        .http2_keep_alive_interval(options.keep_alive_interval)
-        .keep_alive_timeout(options.keep_alive_timeout)
-        .keep_alive_while_idle(options.keep_alive_while_idle);
+    let endpoint = with_timeouts(endpoint(&target), &options);
     let dialer = Arc::new(Dialer {
         network,
         target,
@@ -101,6 +97,52 @@ pub fn create_channel(
         let dialer = Arc::clone(&dialer);
         async move { dialer.dial().await.map(TokioIo::new) }
     }))
+}
+
+/// Performs the TLS handshake on `stream`, and returns a channel that fails once that connection has closed. Use it if
+/// the caller decides when to reconnect, or relies on the peer staying the same.
+///
+/// # Errors
+/// `TimedOut`, or an error from the OS or rustls.
+pub fn single_connection_channel<'a>(
+    stream: BoxStream,
+    address: &'a Address,
+    tls: &'a ClientConfigSource,
+    options: ChannelOptions,
+) -> BoxFuture<'a, io::Result<(Channel, NewTlsConnection)>> {
+    Box::pin(async move {
+        let secured = secure(stream, address, tls, ALPN_H2, options.connect_timeout).await?;
+        let target = DialTarget::Tcp {
+            address: address.clone(),
+            tls: Some(Arc::clone(tls)),
+        };
+        let mut stream = Some(TokioIo::new(secured.stream));
+        let connector = tower::service_fn(move |_: http::Uri| {
+            let closed = || {
+                io::Error::new(
+                    io::ErrorKind::NotConnected,
+                    "the server closed the connection",
+                )
+            };
+            std::future::ready(stream.take().ok_or_else(closed))
+        });
+        let connection = NewTlsConnection {
+            peer_certificates: secured.peer_certificates.into(),
+            tls_exporter: secured.tls_exporter,
+        };
+        let endpoint = with_timeouts(endpoint(&target), &options);
+        Ok((endpoint.connect_with_connector_lazy(connector), connection))
+    })
+}
+
+fn with_timeouts(endpoint: Endpoint, options: &ChannelOptions) -> Endpoint {
+    endpoint
+        // The dialer has a timeout for each of its two steps. This overall timeout also covers the HTTP/2 handshake.
+        .connect_timeout(options.connect_timeout.saturating_mul(3))
+        .timeout(options.response_timeout)
+        .http2_keep_alive_interval(options.keep_alive_interval)
+        .keep_alive_timeout(options.keep_alive_timeout)
+        .keep_alive_while_idle(options.keep_alive_while_idle)
 }
 
 /// Builds the endpoint. It is only used to set the authority of requests, and is ignored by the dialer.

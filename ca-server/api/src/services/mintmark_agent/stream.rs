@@ -39,7 +39,7 @@ pub type ServerStream =
 /// Retry delay for an agent that has too many streams. Keep-alives close dead streams within twice this delay.
 const STREAM_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The longest silence on a stream. An agent needs the rest of five seconds to get a withdrawal from another server.
-const HEARTBEAT_INTERVAL_MS: u32 = 3_000;
+pub const HEARTBEAT_INTERVAL_MS: u32 = 3_000;
 /// Heartbeats are aligned to multiples of this period, so that an idle server wakes up once for many streams.
 const HEARTBEAT_ALIGNMENT_MS: u64 = 100;
 /// The average interval at which this server's agents fetch the statement for a new bundle.
