@@ -25,9 +25,10 @@ use tonic::{Code, Request, Response, Status};
 use crate::{
     agent_svid::refusal::CurrentServerRefusal,
     cache::{entries::CachedEntry, state::AgentState},
-    code, grpc_status,
+    code,
+    connection::ServerClient,
+    grpc_status,
     local_api::LocalApiState,
-    server_client::ServerClient,
     server_tls::OwnSvid,
     storage_health::StorageHealth,
     workload::attestor::{AttestedProcess, ContainerName, PodKey},

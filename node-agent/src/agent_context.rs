@@ -8,11 +8,11 @@ use tokio::sync::watch;
 use crate::{
     agent_svid::refusal::CurrentServerRefusal,
     cache::{AgentCache, cache_file::SavedCachePosition},
+    connection::ServerClient,
     local_api::LocalApiState,
     log_check::AuditLogCheckQueue,
     metrics::Metrics,
-    server_client::ServerClient,
-    server_tls::{ClientTls, OwnSvid},
+    server_tls::OwnSvid,
     storage_health::StorageHealth,
 };
 
@@ -31,11 +31,9 @@ pub struct AgentContext {
     pub server_refusal: CurrentServerRefusal,
     pub servers: ServerClient,
     /// Whether an update stream is open.
-    pub connected: Arc<watch::Sender<bool>>,
+    pub connected: watch::Sender<bool>,
     pub metrics: Arc<Metrics>,
     pub started_at: Timestamp,
     /// Issued SVIDs, a sample of which is checked against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
-    /// TLS configuration for connections to servers.
-    pub tls: ClientTls,
 }

@@ -9,12 +9,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mintmark_identity::{clock::Timestamp, entropy::draw_u64, trust_domain::TrustDomain};
+use mintmark_identity::{
+    clock::Timestamp, entropy::draw_u64, tls::SvidSource as _, trust_domain::TrustDomain,
+};
 use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::renewal_timer::sleep_until_renewal;
 use mintmark_runtime::{Host, error_text};
-use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
 use self::{
     attempts::{AttemptFailure, AttemptHistory},
@@ -28,12 +31,12 @@ use crate::{
     cache::{AgentCache, rotation_plan::max_renewal_retry_delay, state::AgentState},
     code,
     config::AttestationEvidence,
+    connection::{Connection, ServerClient, machine::CallKind, timing::RETRY_FIRST},
     log_check::AuditLogCheckQueue,
     metrics::Metrics,
-    pinning::PinnedTrustDomainKey,
-    remote_issuer::fail_over_if_urgent,
-    server_client::ServerClient,
-    server_tls::{ClientTls, OwnSvid},
+    pinning::{PinnedTrustDomainKey, statement_status},
+    remote_issuer::renewal_urgency,
+    server_tls::OwnSvid,
     trust::ServerTrust,
     verify,
 };
@@ -48,9 +51,8 @@ mod resume;
 pub mod store;
 pub mod superseded;
 
-/// Backoff limits for failed renewals.
-const RETRY_FIRST: Duration = Duration::from_millis(200);
-const RETRY_MAX: Duration = Duration::from_secs(30);
+/// How often an agent without an SVID lets one server shed its request before it tries the others.
+const SHED_ATTEMPTS_MAX: u32 = 3;
 /// How long the renewal of a tainted SVID waits for those of the workloads.
 const WORKLOAD_WAIT_MIN: Duration = Duration::from_secs(2);
 const WORKLOAD_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -109,17 +111,15 @@ pub struct AgentSvidManager {
     pub trust: ServerTrust,
     /// Used to fetch a bundle when the agent has no valid one.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
-    /// TLS configuration for resumption.
-    pub tls: ClientTls,
     pub cache: AgentCache,
-    /// Version of the SVID presented to servers. Increases with each new SVID, and is 0 while there is no valid one.
-    pub svid_version: watch::Sender<u64>,
-    /// The last version assigned. Versions are never reused.
+    /// The last version assigned to an SVID of the agent. Versions are never reused.
     pub last_svid_version: u64,
     /// Signals that servers have seen a newer SVID of this agent.
     pub superseded_svid_watch: SupersededSvidWatch,
     /// Serial number of the SVID that was renewed with its existing key because a new key could not be saved.
     pub recertified_serial: Option<String>,
+    /// Consecutive attempts that a server has shed.
+    pub shed_attempts: u32,
     pub post_quantum: PostQuantumSwitch,
     /// Checks a sample of the agent's SVIDs against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
@@ -252,10 +252,10 @@ impl AgentSvidManager {
             let step = self.sooner_if_superseded(next_step(identity.as_ref(), standing, now), now);
             let step = self.follow_post_quantum_mode(step, identity.as_ref(), now);
             attempts.begin_step(step);
-            let recheck = attempts.bundle_recheck.is_due();
+            let started_at = Instant::now();
             let wait = match step {
                 IdentityStep::Wait(at) => at.since(now).min(look_again(identity.as_ref())),
-                step => match self.perform(step, identity.as_ref(), recheck, &stop).await {
+                step => match self.perform(step, identity.as_ref(), &stop).await {
                     Some(Ok(fresh)) => {
                         attempts.record_success();
                         kept = self.keep(&fresh).await;
@@ -271,10 +271,9 @@ impl AgentSvidManager {
                             self.server_refusal.set(Some(reason));
                         }
                         let draw = draw_u64(self.host.entropy.as_ref());
-                        let Some(pause) = attempts.pause_after(step, failure, draw)? else {
-                            // The bundle may be too old to verify the servers, so fetch a new one now.
-                            continue;
-                        };
+                        // The call has already waited for the servers' retry times.
+                        let pause =
+                            attempts.pause_after(step, failure, started_at.elapsed(), draw)?;
                         let end = identity.as_ref().map(|own| own.svid.validity().not_after);
                         before_it_ends(pause, end, self.host.clock.now())
                     }
@@ -290,8 +289,6 @@ impl AgentSvidManager {
                 () = sleep_until_renewal(&*self.host.clock, wait) => {}
                 changed = trust.changed() => {
                     if changed.is_err() { return Ok(()) }
-                    // The new bundle may verify servers that the previous one could not.
-                    attempts.bundle_recheck.clear();
                 }
                 () = self.superseded_svid_watch.wait_for_change() => {}
                 changed = states.wait_for(|state| news(state)) => {
@@ -337,7 +334,7 @@ impl AgentSvidManager {
             self.superseded_svid_watch.reset();
             return step;
         };
-        let identity = *self.svid_version.borrow();
+        let identity = self.servers.svid_version();
         let draw = draw_u64(self.host.entropy.as_ref());
         match self
             .superseded_svid_watch
@@ -387,12 +384,12 @@ impl AgentSvidManager {
     /// Presents or withdraws the SVID. An SVID that appeared to be expired because of an incorrect clock is presented
     /// again once the clock is corrected.
     fn show(&mut self, accepted: Option<&StoredIdentity>) {
-        let is_shown = *self.svid_version.borrow() != 0;
+        let is_shown = self.servers.svid_version() != 0;
         match accepted {
             Some(own) if !is_shown => self.present(own),
             None if is_shown => {
                 self.own_svid.set(None);
-                self.svid_version.send_replace(0);
+                self.servers.set_svid_version(0);
             }
             Some(_) | None => {}
         }
@@ -432,9 +429,8 @@ impl AgentSvidManager {
     fn present(&mut self, identity: &StoredIdentity) {
         self.own_svid.set(Some(Arc::clone(&identity.svid)));
         self.post_quantum.record_reconnect(&self.trust);
-        self.servers.reconnect();
         self.last_svid_version = self.last_svid_version.saturating_add(1);
-        self.svid_version.send_replace(self.last_svid_version);
+        self.servers.set_svid_version(self.last_svid_version);
     }
 
     /// Performs one step. Returns `None` if the agent is stopping.
@@ -442,13 +438,19 @@ impl AgentSvidManager {
         &mut self,
         step: IdentityStep,
         identity: Option<&StoredIdentity>,
-        is_doubtful: bool,
         stop: &CancellationToken,
     ) -> Option<Result<StoredIdentity, AttemptFailure>> {
         tracing::debug!(?step, "the agent's SVID");
         let lapsed = lapsed(step, identity, self.host.clock.now());
         let doing = async {
-            let estranged = self.ensure_trust(is_doubtful, identity).await?;
+            // A configured bundle with only ML-DSA roots verifies the servers, but not a classical SVID of this agent.
+            if self.trust.is_usable(self.host.clock.now())
+                && self.trust.current_authorities().bundle().x509.is_empty()
+            {
+                self.update_bundle()
+                    .await
+                    .map_err(|status| AttemptFailure::from_status(&status))?;
+            }
             let done = match (step, identity) {
                 (IdentityStep::Renew | IdentityStep::Resume, Some(own)) if self.can_reattest() => {
                     self.reattest_or_renew(step, own).await
@@ -457,13 +459,17 @@ impl AgentSvidManager {
                 (IdentityStep::Resume, Some(own)) => self.resume(own).await,
                 _ => self.attest(None).await,
             };
-            if step == IdentityStep::Renew && matches!(done, Err(AttemptFailure::Overloaded(_))) {
-                fail_over_if_urgent(&self.servers, Urgency::Expiring);
-            }
-            // Report the known cause instead of the generic TLS error.
-            match (done, estranged) {
-                (Err(AttemptFailure::UnverifiedServer(_)), Some(refused)) => {
-                    Err(AttemptFailure::RefusedByUnverifiedServer(refused))
+            self.shed_attempts = match done {
+                Err(AttemptFailure::Overloaded(_)) => self.shed_attempts.saturating_add(1),
+                _ => 0,
+            };
+            match (done, identity) {
+                // Only an operator can distinguish the real servers from an impostor.
+                (Err(AttemptFailure::KeyMismatch(_)), Some(own)) => {
+                    let (state, agent) = (self.cache.current(), own.svid.spiffe_id());
+                    Err(AttemptFailure::Refused(
+                        RefusalReason::trust_domain_key_mismatch(&state, agent),
+                    ))
                 }
                 (done, _) => done,
             }
@@ -477,40 +483,45 @@ impl AgentSvidManager {
         }
     }
 
-    /// Fetches a new bundle if the current bundle is invalid or cannot verify the servers, since authorities may have
-    /// been rotated or revoked while the agent was offline. If the trust-domain key was also replaced, returns the
-    /// reason to report, because only an operator can distinguish the real servers from an impostor.
-    async fn ensure_trust(
-        &self,
-        is_doubtful: bool,
-        own: Option<&StoredIdentity>,
-    ) -> Result<Option<RefusalReason>, AttemptFailure> {
-        let is_usable = self.trust.is_usable(self.host.clock.now());
-        // A configured bundle with only ML-DSA roots verifies the servers, but not a classical SVID of this agent.
-        let is_partial = is_usable && self.trust.current_authorities().bundle().x509.is_empty();
-        if is_partial {
-            Box::pin(self.ensure_pin()).await;
-        } else if is_usable && !is_doubtful {
-            return Ok(None);
-        }
-        let state = self.cache.current();
-        let seen = state.bundle_epoch_and_sequence();
-        let (pinned, servers, trust) = (&self.pinned_trust_domain_key, &self.servers, &self.trust);
-        let fetched = match own {
-            Some(_) => pinned.fetch_newer_bundle(servers, trust, seen).await,
-            None => Box::pin(pinned.fetch_first_bundle(servers, trust, &self.tls, seen)).await,
+    /// Makes a call that obtains the agent's SVID. It returns a denial only if no server contradicts it.
+    async fn call<T, F>(&self, request: impl Fn(Connection) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let (own, now) = (self.own_svid.svid(), self.host.clock.now());
+        let urgency = match own {
+            Some(own) => renewal_urgency(own.validity(), false, now),
+            None if self.shed_attempts >= SHED_ATTEMPTS_MAX => Urgency::Expiring,
+            None => Urgency::Normal,
         };
-        let Err(error) = fetched else {
-            return Ok(None);
-        };
-        let joined = own.filter(|_| error.is_signed_by_other_key());
-        match joined
-            .map(|own| RefusalReason::trust_domain_key_mismatch(&state, own.svid.spiffe_id()))
-        {
-            Some(refused) if !is_usable => Err(AttemptFailure::RefusedByUnverifiedServer(refused)),
-            None if !is_usable || is_partial => Err(AttemptFailure::Retryable(error.to_string())),
-            refused => Ok(refused),
-        }
+        let calling = self
+            .servers
+            .call_as(CallKind::OwnSvid, urgency, |connection| {
+                let (channel, response) = (connection.channel.clone(), request(connection));
+                async move {
+                    let status = match response.await {
+                        Ok(response) => return Ok(response),
+                        Err(status) => status,
+                    };
+                    let seen = self.cache.current().bundle_epoch_and_sequence();
+                    let pinned = &self.pinned_trust_domain_key;
+                    Err(pinned.discard_outdated_denial(status, channel, seen).await)
+                }
+            });
+        calling.await
+    }
+
+    /// Fetches the bundle from a server that the current one verifies.
+    async fn update_bundle(&self) -> Result<(), Status> {
+        let (pinned, seen) = (
+            &self.pinned_trust_domain_key,
+            self.cache.current().bundle_epoch_and_sequence(),
+        );
+        let updating = self.call(|connection| async move {
+            let updating = pinned.update_bundle(connection.channel, &self.trust, seen);
+            updating.await.map_err(statement_status)
+        });
+        updating.await
     }
 }
 

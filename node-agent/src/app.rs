@@ -173,7 +173,7 @@ impl Agent {
         let restarted_at = opened.identity.is_some().then(Instant::now);
         let (drain, watch) = mintmark_runtime::drain::drain();
         let (tasks, readiness) = (Tasks::new(), Readiness::new());
-        let (core, pending_log_checks) =
+        let (core, pending_jobs) =
             AgentContext::new(&host, &config, &opened, workload_attestors, watch.clone())?;
         let listeners = Listeners::bind(&host, &config).await?;
         let probes = listeners.probes_address();
@@ -181,8 +181,7 @@ impl Agent {
         let starting = readiness.add_condition("start");
         listeners.serve(&core, &config, &tasks, &watch, &readiness)?;
         core.storage.start(&tasks);
-        let (lock, failure) =
-            core.start_jobs(opened, pending_log_checks, &config, &tasks, &readiness);
+        let (lock, failure) = core.start_jobs(opened, pending_jobs, &config, &tasks, &readiness);
         starting.complete();
         Ok(RunningAgent {
             context: core,
@@ -268,7 +267,8 @@ impl RunningAgent {
     pub fn reload(&self, config: &Config, running_config: &Config) -> Vec<&'static str> {
         self.context
             .servers
-            .set_configured_addresses(config.server_addresses.clone());
+            .addresses
+            .set_configured(config.server_addresses.clone());
         needs_restart(config, running_config)
     }
 

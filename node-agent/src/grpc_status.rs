@@ -8,9 +8,6 @@ use std::time::Duration;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::any::to_any;
 use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
-use mintmark_runtime::grpc::status::{
-    is_certificate_rejected, is_server_without_certificate, is_unknown_authority,
-};
 use prost::{Message, Name};
 use tonic::{Code, Status};
 
@@ -69,15 +66,6 @@ pub fn is_svid_rejected(status: &Status) -> bool {
     )
 }
 
-/// Returns true if one side may not recognize the other's authority, because it has missed a rotation or revocation.
-/// A signed statement shows which side is out of date.
-#[must_use]
-pub fn may_disagree_on_authorities(status: &Status) -> bool {
-    is_unknown_authority(status)
-        || is_svid_unverifiable(status)
-        || may_have_rejected_handshake(status) && !is_server_without_certificate(status)
-}
-
 /// Returns true if the server could not verify the agent's SVID, for example because it trusts a different set of
 /// authorities.
 #[must_use]
@@ -85,19 +73,18 @@ pub fn is_svid_unverifiable(status: &Status) -> bool {
     mintmark_error_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
 }
 
-/// Returns true if the server may have rejected the agent's SVID during the handshake. In TLS 1.3 the client considers
-/// the handshake complete by then, and its first write may reset the connection before it has read the alert.
-fn may_have_rejected_handshake(status: &Status) -> bool {
-    let is_from_transport = std::error::Error::source(status).is_some();
-    is_certificate_rejected(status)
-        || is_from_transport && matches!(status.code(), Code::Unknown | Code::Cancelled)
-}
-
 /// Returns true if the server refused a call because the agent's own SVID is missing, expired or outdated. That says
 /// nothing about the rights of a workload.
 #[must_use]
 pub fn is_about_agent_svid(status: &Status) -> bool {
     is_svid_rejected(status) || mintmark_error_code(status).as_deref() == Some(UNAUTHENTICATED_CODE)
+}
+
+/// Returns true if the transport refused a request for its size. Release 0.5 does that to an unauthenticated
+/// request that includes a large post-quantum statement, which only a restored server needs.
+#[must_use]
+pub fn is_too_large(status: &Status) -> bool {
+    status.code() == Code::OutOfRange
 }
 
 /// Extracts the Mintmark error code from a status.
@@ -282,6 +269,7 @@ pub fn shutting_down() -> Status {
 pub(crate) mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
     use super::*;
+    use crate::connection::failure::Failure;
 
     pub(crate) fn denied(code: &str) -> Status {
         let reasons = [(ERROR_DOMAIN, code.to_owned())];
@@ -312,7 +300,7 @@ pub(crate) mod tests {
         let error = crate::issuer::IssueError::from_status(&status, id);
         assert!(error.is_temporary(), "{error}");
         assert!(error.message.contains("quorum"), "{error}");
-        assert!(!may_disagree_on_authorities(&status));
+        assert_eq!(Failure::classify(&status), Failure::Unreachable);
     }
 
     #[test]
@@ -332,7 +320,7 @@ pub(crate) mod tests {
         let status = overloaded(Duration::from_secs(1));
         assert_eq!(agent_denial(&status), None);
         assert!(!is_svid_rejected(&status));
-        assert!(!crate::server_client::is_server_failure(&status));
+        assert!(matches!(Failure::classify(&status), Failure::Overloaded(_)));
         assert!(crate::issuer::IssueError::from_server(status.code(), "").is_temporary());
     }
 

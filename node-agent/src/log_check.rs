@@ -23,6 +23,7 @@ use mintmark_proto::mintmark::{
     agent::v1::{LeafPosition, ProveIssuanceRequest},
     audit::v1::Leaf,
 };
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::{
     backoff::random_fraction, error_text::describe_with_causes, network::Address,
 };
@@ -33,8 +34,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::{
-    cache::AgentCache, code, issuer::IssuedChain, metrics::Metrics, pinning::PinnedTrustDomainKey,
-    server_client::ServerClient,
+    cache::AgentCache,
+    code,
+    connection::{ServerClient, agent_client, machine::CallKind},
+    issuer::IssuedChain,
+    metrics::Metrics,
+    pinning::{PinnedTrustDomainKey, statement_status},
 };
 
 /// Sampling rate: one in this many SVIDs is checked, as well as the first SVID of each kind.
@@ -221,7 +226,7 @@ impl AuditLogChecker {
 
     async fn look_up(&self, expected: &ExpectedLeaf) {
         {
-            // If this key is outdated, `ask_anew` replaces it before anything is reported.
+            // If this key is outdated, `ask_with_fresh_key` replaces it before anything is reported.
             let mut known = self.log_key.lock().await;
             if known.is_none() {
                 *known = self.pinned_trust_domain_key.enrolment_log_key();
@@ -236,7 +241,7 @@ impl AuditLogChecker {
             answer = self.ask_all(expected).await;
         }
         if matches!(answer, CheckResult::Missing(_) | CheckResult::Beyond(_)) {
-            answer = self.ask_anew(expected).await;
+            answer = self.ask_with_fresh_key(expected).await;
         }
         match answer {
             CheckResult::Proved => {
@@ -255,10 +260,18 @@ impl AuditLogChecker {
         }
     }
 
-    /// Queries servers until one proves inclusion, starting with those least likely to have issued the SVID.
+    /// Returns all servers. The one that probably issued the SVID comes last.
+    fn servers_to_query(&self) -> Vec<Address> {
+        let (all, current) = (self.servers.addresses.by_affinity(), self.servers.current());
+        let mut all: Vec<_> = all.into_iter().map(|server| server.address).collect();
+        all.sort_by_key(|server| Some(server) == current.as_ref());
+        all
+    }
+
+    /// Queries servers until one proves inclusion.
     async fn ask_all(&self, expected: &ExpectedLeaf) -> CheckResult {
         let mut said = CheckResult::Unknown("no server is available".to_owned());
-        for server in self.servers.addresses_in_order().iter().rev() {
+        for server in &self.servers_to_query() {
             said = said.or(self.ask(server, expected).await);
             if matches!(said, CheckResult::Proved) {
                 break;
@@ -269,9 +282,9 @@ impl AuditLogChecker {
 
     /// Refetches the log's key and repeats the query. If the cluster was restored twice from the same backup, the epoch
     /// is the same but the log differs.
-    async fn ask_anew(&self, expected: &ExpectedLeaf) -> CheckResult {
+    async fn ask_with_fresh_key(&self, expected: &ExpectedLeaf) -> CheckResult {
         let before = self.log_key.lock().await.take();
-        for server in self.servers.addresses_in_order().iter().rev() {
+        for server in &self.servers_to_query() {
             if self.log_key(server, expected.leaf.epoch).await.is_ok() {
                 break;
             }
@@ -291,12 +304,16 @@ impl AuditLogChecker {
         let request = ProveIssuanceRequest {
             leaf: Some(expected.leaf),
         };
-        let answer = self
-            .servers
-            .agent_client(server)
-            .prove_issuance(request)
-            .await;
-        let proof = match answer {
+        let answer = self.servers.call_as(
+            CallKind::To(server.clone()),
+            Urgency::Deferrable,
+            |connection| async move {
+                agent_client(connection.channel)
+                    .prove_issuance(request)
+                    .await
+            },
+        );
+        let proof = match answer.await {
             Ok(answer) => answer.into_inner().proof,
             Err(status) => {
                 let problem = format!("{server}: {}", status.message());
@@ -348,11 +365,19 @@ impl AuditLogChecker {
 
     /// A server's epoch, and the public key of its log.
     async fn ask_log_key(&self, server: &Address) -> Result<(u64, String), String> {
-        let told = self
-            .pinned_trust_domain_key
-            .fetch_log_key(self.servers.channel(server))
-            .await;
-        let (epoch, key) = told.map_err(|error| describe_with_causes(&error).to_string())?;
+        let fetching = self.servers.call_as(
+            CallKind::To(server.clone()),
+            Urgency::Deferrable,
+            |connection| async move {
+                let fetching = self
+                    .pinned_trust_domain_key
+                    .fetch_log_key(connection.channel);
+                fetching.await.map_err(statement_status)
+            },
+        );
+        let (epoch, key) = fetching
+            .await
+            .map_err(|status| status.message().to_owned())?;
         self.audit_log_checks.epoch.fetch_max(epoch, Relaxed);
         Ok((epoch, key))
     }

@@ -17,14 +17,12 @@ use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_runtime::{Host, request_id::RequestId};
 use tonic::{Code, Status, metadata::MetadataValue};
 
-use self::overload::renewal_urgency;
-pub use self::overload::{RetryHints, fail_over_if_urgent};
+pub use self::overload::{RetryHints, renewal_urgency};
 use crate::{
     cache::{AgentCache, entries::CachedEntry},
-    grpc_status::overload_delay,
+    connection::{ServerClient, agent_client, machine::CallKind},
     issuer::{IssueError, IssuedChain, IssuedToken, SvidIssuer, X509Request},
     log_check::AuditLogCheckQueue,
-    server_client::ServerClient,
 };
 
 mod overload;
@@ -52,7 +50,6 @@ impl SvidIssuer for RemoteIssuer {
         self.retry_hints.wait(self.urgency(&items)).await;
         // An SVID may have become urgent during the wait.
         let urgency = self.urgency(&items);
-        let servers = self.servers.for_renewal(self.least_remaining(&items));
         let items = items.into_iter().map(|item| issue_x509_request::Item {
             entry_id: item.entry_id.to_string(),
             entry_revision: item.entry_revision,
@@ -63,7 +60,7 @@ impl SvidIssuer for RemoteIssuer {
             agent_csr: Vec::new(),
         };
         let id = RequestId::draw(self.host.entropy.as_ref());
-        let response = Self::issue(&servers, &request, id, urgency).await;
+        let response = self.issue(&request, id, urgency).await;
         let response = response.map_err(|status| self.failure(&status, id, urgency))?;
         let answers = response.items.into_iter().map(issued_chain);
         let answers: Vec<_> = answers
@@ -100,8 +97,8 @@ impl RemoteIssuer {
             on_behalf_of: person.map(ToString::to_string).unwrap_or_default(),
         };
         let id = RequestId::draw(self.host.entropy.as_ref());
-        let response = self.servers.call(|address| {
-            let (mut client, request) = (self.servers.agent_client(&address), request.clone());
+        let response = self.servers.call(|connection| {
+            let (mut client, request) = (agent_client(connection.channel), request.clone());
             async move { client.issue_jwt(id.attach_to(request)).await }
         });
         let response = response
@@ -122,30 +119,21 @@ impl RemoteIssuer {
     }
 
     async fn issue(
-        servers: &ServerClient,
+        &self,
         request: &IssueX509Request,
         id: RequestId,
         urgency: Urgency,
     ) -> Result<IssueX509Response, Status> {
-        let response = servers.call(|address| {
-            let mut client = servers.agent_client(&address);
-            let mut request = id.attach_to(request.clone());
-            let urgency = MetadataValue::from_static(urgency.as_str());
-            request.metadata_mut().insert(URGENCY_HEADER, urgency);
-            async move { client.issue_x509(request).await }
-        });
+        let response = self
+            .servers
+            .call_as(CallKind::Authenticated, urgency, |connection| {
+                let mut client = agent_client(connection.channel);
+                let mut request = id.attach_to(request.clone());
+                let urgency = MetadataValue::from_static(urgency.as_str());
+                request.metadata_mut().insert(URGENCY_HEADER, urgency);
+                async move { client.issue_x509(request).await }
+            });
         Ok(response.await?.into_inner())
-    }
-
-    /// Returns the shortest remaining validity among the SVIDs that a batch replaces, or zero if any workload has no
-    /// SVID yet.
-    fn least_remaining(&self, items: &[X509Request]) -> Duration {
-        let (state, now) = (self.cache.current(), self.host.clock.now());
-        let remaining = |item: &X509Request| {
-            let svid = state.svids.get(&item.entry_id);
-            svid.map_or(Duration::ZERO, |svid| svid.validity.remaining(now))
-        };
-        items.iter().map(remaining).min().unwrap_or_default()
     }
 
     /// Returns the highest urgency of any item in the batch.
@@ -164,9 +152,6 @@ impl RemoteIssuer {
     fn failure(&self, status: &Status, id: RequestId, urgency: Urgency) -> IssueError {
         let error = IssueError::from_status(status, id);
         self.retry_hints.record(urgency, status, &error);
-        if overload_delay(status).is_some() {
-            fail_over_if_urgent(&self.servers, urgency);
-        }
         error
     }
 

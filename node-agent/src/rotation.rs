@@ -34,10 +34,10 @@ use crate::{
         },
         state::{AgentDenial, AgentState, CachedSvid, CertificateInputs},
     },
+    connection::timing::{RETRY_MAX, jittered},
     csr::KeyWithCsr,
     issuer::{IssueError, IssuedChain, SvidIssuer, X509Request},
     metrics::Metrics,
-    server_client::outage_retry_delay,
     verify::{self, VerifiedChain},
 };
 
@@ -599,7 +599,7 @@ fn shorten_backoff(attempt: &mut FailedIssuance, jitter_seed: u64) {
     if attempt.is_temporary && !attempt.is_renewal {
         let latest = attempt
             .failed_at
-            .saturating_add(outage_retry_delay(jitter_seed));
+            .saturating_add(jittered(RETRY_MAX, jitter_seed));
         attempt.retry_at = attempt.retry_at.min(latest);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The regular configuration verifies the server and presents the agent's SVID, if any, using the current identity,
 //! trust bundle and time for each handshake. The unverified configuration skips verification, and is used to fetch
-//! signed statements. `pinning::statement_connection` verifies such a connection afterwards.
+//! signed statements. `connection_task::connect` verifies such a connection afterwards.
 
 use std::sync::Arc;
 

@@ -16,9 +16,13 @@ use mintmark_runtime::{Host, request_id::RequestId};
 use tonic::{Code, Request, Response, Status, service::interceptor::InterceptedService};
 
 use crate::{
-    code, grpc_status,
+    code,
+    connection::{
+        ServerClient,
+        timing::{RETRY_MAX, jittered},
+    },
+    grpc_status,
     local_api::{AttestedCaller, LocalApiState, MessageStream},
-    server_client::{ServerClient, outage_retry_delay},
     workload_api::check_workload_api_header,
 };
 
@@ -64,8 +68,8 @@ impl SecretFetcher {
                 known: current_version,
             };
             let id = RequestId::draw(self.local_api.host.entropy.as_ref());
-            let answer = self.servers.call(|address| {
-                let mut client = SecretsClient::new(self.servers.channel(&address));
+            let answer = self.servers.call(|connection| {
+                let mut client = SecretsClient::new(connection.channel);
                 let request = request.clone();
                 async move { client.fetch_secret(id.attach_to(request)).await }
             });
@@ -175,7 +179,7 @@ fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
 /// servers' response. A failure alone does not shorten it, since that would multiply the load on struggling servers.
 pub(crate) fn poll_interval(host: &Host, is_urgent: bool) -> Duration {
     match is_urgent {
-        true => outage_retry_delay(draw_u64(host.entropy.as_ref())),
+        true => jittered(RETRY_MAX, draw_u64(host.entropy.as_ref())),
         false => SECRET_POLL_INTERVAL,
     }
 }

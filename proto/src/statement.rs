@@ -60,9 +60,6 @@ pub enum StatementError {
         /// Expiry of the last authority.
         until: Timestamp,
     },
-    /// The statement contains the bundle that the agent already has.
-    #[error("it contains no update")]
-    BundleUnchanged,
 }
 
 impl StatementError {
@@ -70,17 +67,6 @@ impl StatementError {
     #[must_use]
     pub const fn refused(reason: &'static str) -> Self {
         Self::Refused { reason }
-    }
-
-    /// Clones the error if the statement was signed by a key other than the pinned one.
-    #[must_use]
-    pub fn clone_if_signed_by_other_key(&self) -> Option<Self> {
-        match self {
-            Self::InvalidSignature(error) if self.is_signed_by_other_key() => {
-                Some(Self::InvalidSignature(error.clone()))
-            }
-            _ => None,
-        }
     }
 
     /// Returns true if the statement was signed by a key other than the pinned one.
@@ -107,8 +93,6 @@ pub struct VerifiedStatement {
     /// Whether the statement lists the authorities that servers can recover after a restore. Older releases do not
     /// include this list.
     pub lists_authorities: bool,
-    /// Whether the statement also answers the nonces of other callers.
-    pub is_shared: bool,
     /// The server's time. `None` without a nonce, because such a statement may be old.
     pub server_time: Option<Timestamp>,
 }
@@ -219,7 +203,6 @@ pub fn verify_statement_response(
         pin,
         log_vkey: statement.log_vkey,
         lists_authorities: !statement.authorities.is_empty(),
-        is_shared: statement.batch_nonces.len() > 1,
         server_time: (!nonce.is_empty()).then(|| Timestamp::from_unix_millis(statement.time_ms)),
     })
 }

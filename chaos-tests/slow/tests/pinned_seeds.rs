@@ -49,14 +49,14 @@ const ROTTEN_LEAF_WAS_NEVER_REPLACED: u64 = 286;
 
 /// Seed 1633: an agent was banned while it was reopening its stream, with one of three servers
 /// down. Two servers reported the ban, but the agent kept serving until the third timed out. A
-/// denial by a majority of servers is now final (`node_agent::server_client::hedged_call`).
+/// denial by a majority of servers is now final (`node_agent::connection`).
 const A_DEAD_SERVER_PUT_OFF_A_BAN: u64 = 1633;
 
 /// Seed 176: an authority was tainted with one of five servers down, and an agent's SVID expired
 /// before the next authority became active. The agent's bundle lacked that authority, so it could
 /// verify no server. The last server that it tried was the one that was down, so it did not refresh
-/// its bundle. It now does so if a majority of servers fail verification
-/// (`node_agent::server_client::hedged_call`).
+/// its bundle. It now does so as soon as one server fails verification
+/// (`node_agent::connection`).
 const A_DEAD_SERVER_HID_THAT_THE_BUNDLE_WAS_OUTDATED: u64 = 176;
 
 /// Seed 1892: a server and the leader were partitioned from the others, and a later leader
@@ -95,12 +95,12 @@ const AN_EXPIRED_AGENT_PAUSED_FOR_ITS_FAILED_RENEWALS: u64 = 6992;
 
 /// Seed 400: a partitioned agent refreshed its bundle just before an authority was replaced. It
 /// then treated the servers that it could not verify as outside the trust domain, and refreshed
-/// again only after five failures, 30 seconds apart. It now refreshes after every long backoff
-/// (`node_agent::pinning`).
+/// again only after five failures, 30 seconds apart. It now refreshes after every failed verification
+/// (`node_agent::connection`).
 const AN_AGENT_ASKED_A_MOMENT_TOO_EARLY_WHOM_TO_TRUST: u64 = 400;
 
 /// Seed 17: an agent waited up to 20 s for a server that did not answer before it asked the next, and SVIDs that live for
-/// seconds ran out. Now another is asked too after a short patience (`node_agent::server_client::hedged_call`).
+/// seconds ran out. Now another is asked too after a short patience (`node_agent::connection`).
 const A_SILENT_SERVER_HELD_UP_AN_AGENT: u64 = 17;
 
 /// Seeds 9 and 112: an authority was revoked while an agent's SVID expired. The agent's bundle was
@@ -149,7 +149,7 @@ const A_STREAM_ENDED_BEFORE_IT_TOLD_OF_A_REVOCATION: u64 = 1008;
 const A_TOKEN_HAD_THE_PIN_OF_A_REPLACED_KEY: u64 = 118;
 
 /// Seed 1000000014: an agent on an isolated server missed the revocation of its authority. The healthy servers rejected its
-/// handshake, which it took for an outage. It now refreshes its bundle (`node_agent::sync::search`).
+/// handshake, which it took for an outage. It now refreshes its bundle (`node_agent::connection`).
 const A_REJECTED_HANDSHAKE_HID_A_REVOCATION: u64 = 1_000_000_014;
 
 /// Asserts that the seed violates no property, and returns the simulator's output.

@@ -19,9 +19,9 @@ use crate::{
     attestation::{NodeAttestor, attest, collect_evidence},
     cache::state::AgentDenial,
     code,
+    connection::failure::Failure,
     csr::KeyWithCsr,
     grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, mintmark_error_code},
-    server_client::{ServerClient, is_server_failure},
 };
 
 /// Error code for evidence that cannot be confirmed because its verifier is unavailable.
@@ -53,8 +53,7 @@ impl AgentSvidManager {
         } else {
             self.key_for_next_request(identity).await?
         };
-        let servers = self.servers_for_renewal(identity);
-        let reason = match self.attest(Some((key, servers))).await {
+        let reason = match self.attest(Some(key)).await {
             Err(AttemptFailure::EvidenceUnconfirmed(reason)) => reason,
             attested => return attested,
         };
@@ -69,10 +68,10 @@ impl AgentSvidManager {
         }
     }
 
-    /// Attests with the key and the servers of a renewal, or else with a new key.
+    /// Attests with the key of a renewal, or else with a new key.
     pub(super) async fn attest(
         &self,
-        renewal: Option<(KeyWithCsr, ServerClient)>,
+        renewal: Option<KeyWithCsr>,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let Some(attestor) = &self.attestor else {
             return Err(AttemptFailure::Fatal(self.nothing_to_attest_with()));
@@ -88,20 +87,19 @@ impl AgentSvidManager {
             true => self.key_algorithm(),
             false => KeyAlgorithm::EcP256,
         };
-        let (key, servers) = match renewal {
-            Some(renewal) => renewal,
-            None => (
+        let key = match renewal {
+            Some(key) => key,
+            None => {
                 self.store
                     .run(move |store| store.next_key(algorithm, None))
-                    .await?,
-                self.servers.for_enrolment(),
-            ),
+                    .await?
+            }
         };
         let attestor: &dyn NodeAttestor = attestor.as_ref();
-        match attest_on_any_server(attestor, &servers, &key).await {
-            Ok(chain) => self.verify_issued_chain(chain, key, evidence),
+        match attest_on_any_server(attestor, self, &key).await {
+            Ok(chain) => self.verify_issued_chain(chain, key, evidence).await,
             // Never fatal: the evidence may be accepted later, and stopping would deprive workloads of their SVIDs.
-            Err(status) if attestor.can_reattest() => Err(self.refused_for_now(&status).await),
+            Err(status) if attestor.can_reattest() => Err(self.refused_for_now(&status)),
             Err(status) if is_final(&status) => {
                 let reason = describe_with_causes(&status);
                 Err(AttemptFailure::Fatal(FatalAgentError::Refused { reason }))
@@ -124,9 +122,9 @@ impl AgentSvidManager {
 
     /// Classifies a rejection of reusable evidence. Only a ban is final: a configuration fix or a renewed token may
     /// resolve anything else.
-    async fn refused_for_now(&self, status: &Status) -> AttemptFailure {
+    fn refused_for_now(&self, status: &Status) -> AttemptFailure {
         if agent_denial(status) == Some(AgentDenial::Banned) {
-            return self.handle_denial(AgentDenial::Banned, status).await;
+            return self.handle_denial(AgentDenial::Banned, status);
         }
         match mintmark_error_code(status).as_deref() {
             Some(EVIDENCE_UNCONFIRMED_CODE) => {
@@ -148,16 +146,16 @@ impl AgentSvidManager {
 }
 
 /// Attests on whichever server can. If none can and one has reported that the evidence is unconfirmed, that is the
-/// error: a server that is down is tried last, and its failure would hide that the agent can renew with its key.
+/// error: another server's failure would hide that the agent can renew with its key.
 async fn attest_on_any_server(
     attestor: &dyn NodeAttestor,
-    servers: &ServerClient,
+    manager: &AgentSvidManager,
     key: &KeyWithCsr,
 ) -> Result<Vec<Vec<u8>>, Status> {
     let payload = &collect_evidence(attestor).await?;
     let unconfirmed = &OnceLock::new();
-    let chain = servers.call(|address| async move {
-        let outcome = attest(attestor, payload, servers.channel(&address), key).await;
+    let chain = manager.call(|connection| async move {
+        let outcome = attest(attestor, payload, connection.channel, key).await;
         outcome.inspect_err(|status| {
             if mintmark_error_code(status).as_deref() == Some(EVIDENCE_UNCONFIRMED_CODE) {
                 unconfirmed.get_or_init(|| status.clone());
@@ -165,7 +163,7 @@ async fn attest_on_any_server(
         })
     });
     chain.await.map_err(|last| match unconfirmed.get() {
-        Some(status) if is_server_failure(&last) => status.clone(),
+        Some(status) if Failure::classify(&last) == Failure::Unavailable => status.clone(),
         _ => last,
     })
 }

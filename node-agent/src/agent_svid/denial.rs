@@ -1,6 +1,4 @@
 //! Handles a ban or an eviction of this agent.
-//!
-//! A denial is ignored if it comes from a server whose state is older than the agent's.
 
 use tonic::Status;
 
@@ -8,7 +6,6 @@ use mintmark_runtime::grpc::status::describe_with_causes;
 
 use super::{
     AgentSvidManager, AttemptFailure, FatalAgentError,
-    refusal::RefusalReason,
     store::{DenialRecord, StoredIdentity},
 };
 use crate::{
@@ -32,24 +29,10 @@ impl AgentSvidManager {
         Ok(())
     }
 
-    /// Handles a denial from a server, unless that server's state is older than the agent's.
-    pub(super) async fn handle_denial(
-        &self,
-        denial: AgentDenial,
-        status: &Status,
-    ) -> AttemptFailure {
-        let reason = describe_with_causes(status);
-        let seen = self.cache.current().bundle_epoch_and_sequence();
-        if self
-            .pinned_trust_domain_key
-            .is_server_behind(&self.servers, seen)
-            .await
-        {
-            let reason = format!("a server with older state than this agent responded: {reason}");
-            return AttemptFailure::Refused(RefusalReason::temporary(reason));
-        }
+    /// Drops all SVIDs after a call has ended with a confirmed denial.
+    pub(super) fn handle_denial(&self, denial: AgentDenial, status: &Status) -> AttemptFailure {
         self.cache.update(|state| state.deny(denial));
-        AttemptFailure::Retryable(reason)
+        AttemptFailure::Retryable(describe_with_causes(status))
     }
 
     /// Deletes the identity of a denied agent.
@@ -59,8 +42,7 @@ impl AgentSvidManager {
         stored_identity: Option<&StoredIdentity>,
     ) -> FatalAgentError {
         self.own_svid.set(None);
-        self.svid_version.send_replace(0);
-        self.servers.reconnect();
+        self.servers.set_svid_version(0);
         let unnamed = || "on this node".to_owned();
         let agent_id = stored_identity.map_or_else(unnamed, |own| own.svid.spiffe_id().to_string());
         let note = DenialRecord {

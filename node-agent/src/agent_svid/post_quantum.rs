@@ -55,18 +55,6 @@ impl AgentSvidManager {
         self.trust.is_post_quantum() || !identity.svid.is_post_quantum()
     }
 
-    /// Learns the pin from a verified server if necessary, so that the complete bundle can be fetched.
-    pub(super) async fn ensure_pin(&self) {
-        let pinned = &self.pinned_trust_domain_key;
-        for server in self.servers.addresses_in_order() {
-            if pinned.pin().is_none() {
-                pinned
-                    .learn_pin(self.servers.channel(&server), (0, 0))
-                    .await;
-            }
-        }
-    }
-
     /// Schedules an earlier renewal if the key has the wrong algorithm. An agent that keeps its key only reconnects.
     pub(super) fn follow_post_quantum_mode(
         &mut self,

@@ -15,11 +15,11 @@ use rustls_pki_types::CertificateDer;
 use super::{AgentSvidManager, AttemptFailure, store::StoredIdentity};
 use crate::{
     code,
+    connection::agent_client,
     csr::KeyWithCsr,
     grpc_status::{agent_denial, is_svid_rejected},
     issuer::IssueError,
     remote_issuer::issued_chain,
-    server_client::ServerClient,
     verify,
 };
 
@@ -55,11 +55,6 @@ impl AgentSvidManager {
             .map_err(|error| AttemptFailure::Retryable(error.to_string()))
     }
 
-    pub(super) fn servers_for_renewal(&self, identity: &StoredIdentity) -> ServerClient {
-        let remaining = identity.svid.validity().remaining(self.host.clock.now());
-        self.servers.for_renewal(remaining)
-    }
-
     /// Renews the SVID, authenticating with the current one.
     pub(super) async fn renew(
         &mut self,
@@ -70,9 +65,8 @@ impl AgentSvidManager {
             items: Vec::new(),
             agent_csr: key.csr.clone(),
         };
-        let servers = self.servers_for_renewal(identity);
-        let response = servers.call(|address| {
-            let (mut client, request) = (self.servers.agent_client(&address), request.clone());
+        let response = self.call(|connection| {
+            let (mut client, request) = (agent_client(connection.channel), request.clone());
             async move { client.issue_x509(request).await }
         });
         let issued = match response.await {
@@ -82,7 +76,7 @@ impl AgentSvidManager {
                 .ok_or_else(|| IssueError::invalid_answer("the response contains no agent SVID"))
                 .and_then(issued_chain),
             Err(status) => match agent_denial(&status) {
-                Some(denial) => return Err(self.handle_denial(denial, &status).await),
+                Some(denial) => return Err(self.handle_denial(denial, &status)),
                 // Either the agent restarted after using an SVID that it could not save, or the servers lost the
                 // authority that signed the current SVID.
                 None if is_svid_rejected(&status) => return self.resume(identity).await,
@@ -90,25 +84,35 @@ impl AgentSvidManager {
             },
         };
         let issued = issued.map_err(|error| AttemptFailure::Retryable(error.to_string()))?;
-        let fresh =
-            self.verify_issued_chain(issued.chain, key, identity.evidence_fingerprint.clone())?;
+        let fresh = self
+            .verify_issued_chain(issued.chain, key, identity.evidence_fingerprint.clone())
+            .await?;
         self.audit_log_checks
             .add_own_svid(&fresh.chain, issued.leaf);
         ensure_same_agent(identity, fresh)
     }
 
     /// Verifies an issued chain against the request's key.
-    pub(super) fn verify_issued_chain(
+    pub(super) async fn verify_issued_chain(
         &self,
         chain: Vec<Vec<u8>>,
         key: KeyWithCsr,
         evidence_fingerprint: String,
     ) -> Result<StoredIdentity, AttemptFailure> {
+        // The authority may have rotated while the agent was offline. If this fails, so does the verification.
+        if verify::own_svid_authority_id(
+            &chain,
+            &self.trust.current_authorities(),
+            self.host.clock.now(),
+        )
+        .is_none()
+        {
+            self.update_bundle().await.ok();
+        }
         let now = self.host.clock.now();
-        // The authority may have rotated while the agent was offline. This error triggers a bundle fetch.
         let accepted =
             verify::verify_own_chain(chain, &key, &self.trust.current_authorities(), now)
-                .map_err(|error| AttemptFailure::UnverifiedServer(error.to_string()))?;
+                .map_err(|error| AttemptFailure::Retryable(error.to_string()))?;
         let id = &accepted.spiffe_id;
         if !id.is_agent() || !id.is_member_of(&self.trust_domain) {
             let reason = format!("the server issued {id}, which is not an agent ID");

@@ -3,19 +3,10 @@
 //! The agent signs a nonce with its last key. The proof is bound to the TLS connection and cannot be replayed on
 //! another connection. The next SVID's key is on disk before the request is sent.
 
-use std::sync::Arc;
-
 use aws_lc_rs::digest;
 use mintmark_identity::{key_manager::SigningKey, secret::SecretBytes};
-use mintmark_proto::mintmark::agent::v1::{
-    GetResumeNonceRequest, IssuedX509, ResumeRequest, agent_client::AgentClient,
-};
+use mintmark_proto::mintmark::agent::v1::{GetResumeNonceRequest, IssuedX509, ResumeRequest};
 use mintmark_runtime::grpc::status::describe_with_causes;
-use mintmark_runtime::{
-    grpc::{ChannelOptions, DialTarget, create_channel},
-    network::Address,
-};
-use parking_lot::Mutex;
 use tonic::{Code, Status};
 
 use super::{
@@ -24,8 +15,9 @@ use super::{
 };
 use crate::{
     attestation::join_token::JoinTokenAttestor,
+    connection::{Connection, agent_client},
     csr::KeyWithCsr,
-    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, mintmark_error_code},
+    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, is_too_large, mintmark_error_code},
 };
 
 /// Domain separator for the proof's signature.
@@ -41,29 +33,30 @@ impl AgentSvidManager {
         let mut refused = None;
         // A server may have certified the next key even though its response was lost.
         for last in self.store.current_and_next_keys()? {
-            let asked = self
-                .servers
-                .call(|address| self.ask(address, identity, &last, &key));
+            let asked = self.call(|connection| self.resume_on(connection, identity, &last, &key));
             match asked.await {
                 Ok(issued) => {
-                    let fresh = self.verify_issued_chain(
-                        issued.chain,
-                        key,
-                        identity.evidence_fingerprint.clone(),
-                    )?;
+                    let fresh = self
+                        .verify_issued_chain(
+                            issued.chain,
+                            key,
+                            identity.evidence_fingerprint.clone(),
+                        )
+                        .await?;
                     self.audit_log_checks
                         .add_own_svid(&fresh.chain, issued.leaf);
                     return ensure_same_agent(identity, fresh);
                 }
                 Err(status) => {
                     if let Some(denial) = agent_denial(&status) {
-                        return Err(self.handle_denial(denial, &status).await);
+                        return Err(self.handle_denial(denial, &status));
                     }
                     // The key itself was not rejected, so trying another would not help.
                     if !is_refusal(&status) {
                         return Err(AttemptFailure::from_status(&status));
                     }
-                    refused = Some(status);
+                    // The first refusal is about the key that the servers should know.
+                    refused.get_or_insert(status);
                 }
             }
         }
@@ -111,38 +104,20 @@ impl AgentSvidManager {
         }
     }
 
-    async fn ask(
+    async fn resume_on(
         &self,
-        address: Address,
+        connection: Connection,
         identity: &StoredIdentity,
         last: &SecretBytes,
         key: &KeyWithCsr,
     ) -> Result<IssuedX509, Status> {
-        let exporter = Arc::new(Mutex::new(None));
-        let heard = Arc::clone(&exporter);
-        let options = ChannelOptions {
-            on_connected: Some(Arc::new(move |connected| {
-                *heard.lock() = connected.tls_exporter;
-            })),
-            ..ChannelOptions::default()
-        };
-        let target = DialTarget::Tcp {
-            address,
-            tls: Some(Arc::clone(&self.tls.0)),
-        };
-        let mut client = AgentClient::new(create_channel(
-            Arc::clone(&self.host.network),
-            target,
-            options,
-        ));
+        let mut client = agent_client(connection.channel);
         let agent_id = identity.svid.spiffe_id().to_string();
         let request = GetResumeNonceRequest {
             agent_id: agent_id.clone(),
         };
         let nonce = client.get_resume_nonce(request).await?.into_inner().nonce;
-        // If the connection is re-established after this point, the nonce becomes invalid and the next attempt starts
-        // over.
-        let bound = exporter.lock().ok_or_else(|| {
+        let bound = connection.tls_exporter.ok_or_else(|| {
             Status::unavailable("cannot export keying material from the TLS connection")
         })?;
         let (signature, public_key_spki) = prove(last, &bound, &nonce, &key.csr)?;
@@ -155,8 +130,19 @@ impl AgentSvidManager {
             last_chain: identity.chain.iter().map(|one| one.to_vec()).collect(),
             known_statement: self.pinned_trust_domain_key.saved_statement(),
         };
-        let response = client.resume(request).await?.into_inner();
-        response
+        let response = match client.resume(request.clone()).await {
+            Err(status) if is_too_large(&status) => {
+                client
+                    .resume(ResumeRequest {
+                        known_statement: None,
+                        ..request
+                    })
+                    .await
+            }
+            response => response,
+        };
+        response?
+            .into_inner()
             .svid
             .ok_or_else(|| Status::data_loss("the response contains no SVID"))
     }

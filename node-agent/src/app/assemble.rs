@@ -1,19 +1,18 @@
 //! Wires the agent's components together and spawns their tasks. All components are constructed before any is spawned.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use mintmark_identity::{entropy::draw_u64, tls::ClusterAuthoritiesSource};
 use mintmark_runtime::{
     Host,
-    backoff::Backoff,
     caller_log::CallerLogLimiter,
     disk::DiskLock,
     drain::DrainWatch,
     rate::RateLimiter,
-    readiness::{PendingCondition, Readiness},
+    readiness::Readiness,
     task::{Tasks, periodic::LoopWaker},
 };
-use tokio::sync::{Mutex, oneshot, watch};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
 use super::{StartError, open::StartupResources};
 use crate::{
@@ -24,6 +23,8 @@ use crate::{
     },
     cache::{AgentCache, jwt_svids::JwtSvidCache},
     config::Config,
+    connection::{Command, ServerClient},
+    connection_task::{ConnectionTask, Connector, Dialer},
     health::HealthMonitor,
     issuer::{SvidIssuer, counting_issuer::CountingIssuer},
     local_api::{LocalApiState, StreamLimiter},
@@ -33,16 +34,18 @@ use crate::{
     pinning::PinnedTrustDomainKey,
     remote_issuer::RemoteIssuer,
     rotation::SvidRotation,
-    server_client::ServerClient,
     server_tls::{self, ClientTls, OwnSvid},
     sync::UpdateStream,
     trust::ServerTrust,
     workload::WorkloadAttestors,
 };
 
-/// Backoff limits for fetching the trust-domain key.
-const PIN_FETCH_RETRY_FIRST: Duration = Duration::from_secs(1);
-const PIN_FETCH_RETRY_MAX: Duration = Duration::from_secs(300);
+/// The parts that only the background tasks use.
+pub(super) struct PendingJobs {
+    log_checks: PendingAuditLogChecks,
+    connection_commands: mpsc::UnboundedReceiver<Command>,
+    connector: Connector,
+}
 
 impl AgentContext {
     pub(super) fn new(
@@ -51,21 +54,13 @@ impl AgentContext {
         opened: &StartupResources,
         workload_attestors: WorkloadAttestors,
         drain: DrainWatch,
-    ) -> Result<(Self, PendingAuditLogChecks), StartError> {
+    ) -> Result<(Self, PendingJobs), StartError> {
         let metrics = Arc::new(Metrics::default());
         let mut state = opened.state.clone();
         state.taint_jitter_seed = draw_u64(host.entropy.as_ref());
         let (cache, own) = (AgentCache::new(state), OwnSvid::default());
-        let trust: Arc<dyn ClusterAuthoritiesSource> = Arc::new(opened.trust.clone());
-        let clock = Arc::clone(&host.clock);
-        let tls = server_tls::verified_server_tls(clock, own.clone(), trust, &config.trust_domain)?;
-        let servers = ServerClient::new(
-            host,
-            Arc::clone(&tls),
-            config.server_addresses.clone(),
-            Arc::clone(&metrics),
-        );
-        servers.add_learned_addresses(&opened.state.defaults.servers);
+        let (servers, connection_commands) =
+            ServerClient::new(opened.addresses.clone(), Arc::clone(&metrics));
         let (audit_log_checks, pending_log_checks) = AuditLogCheckQueue::new(
             Arc::clone(&host.entropy),
             cache.clone(),
@@ -108,20 +103,53 @@ impl AgentContext {
             own_svid: own,
             server_refusal: CurrentServerRefusal::default(),
             servers,
-            connected: Arc::new(watch::Sender::new(false)),
+            connected: watch::Sender::new(false),
             metrics,
             started_at: host.clock.now(),
             audit_log_checks,
-            tls: ClientTls(tls),
         };
-        Ok((core, pending_log_checks))
+        let jobs = PendingJobs {
+            log_checks: pending_log_checks,
+            connection_commands,
+            connector: core.connector(config, opened)?,
+        };
+        Ok((core, jobs))
+    }
+
+    fn connector(
+        &self,
+        config: &Config,
+        opened: &StartupResources,
+    ) -> Result<Connector, StartError> {
+        let (host, domain) = (&self.local_api.host, &config.trust_domain);
+        let trust: Arc<dyn ClusterAuthoritiesSource> = Arc::new(opened.trust.clone());
+        let (clock, own) = (Arc::clone(&host.clock), self.own_svid.clone());
+        Ok(Connector {
+            updates: UpdateStream {
+                host: host.clone(),
+                trust_domain: domain.clone(),
+                cache: self.cache.clone(),
+                servers: self.servers.clone(),
+                own_svid: self.own_svid.clone(),
+                saved_cache_position: self.saved_cache_position.clone(),
+                saved_bundle_sequence: opened.trust.watch_saved_bundle_sequence(),
+                trust: opened.trust.clone(),
+                pinned_trust_domain_key: opened.pinned_trust_domain_key.clone(),
+                next_stream: Default::default(),
+                node_reporter: self.local_api.node_reporter.clone(),
+                metrics: Arc::clone(&self.metrics),
+            },
+            dialer: Dialer::new(Arc::clone(&host.network)),
+            unverified_tls: ClientTls(server_tls::unverified_server_tls(Arc::clone(&clock))?),
+            verified_tls: ClientTls(server_tls::verified_server_tls(clock, own, trust, domain)?),
+        })
     }
 
     /// Starts all background tasks other than the listeners.
     pub(super) fn start_jobs(
         &self,
         opened: StartupResources,
-        pending_log_checks: PendingAuditLogChecks,
+        jobs: PendingJobs,
         config: &Config,
         tasks: &Tasks,
         readiness: &Readiness,
@@ -135,32 +163,20 @@ impl AgentContext {
             attestor,
             cache_writer,
             state: _,
+            addresses: _,
             storage: _,
         } = opened;
         let host = &self.local_api.host;
-        let shown = self.show_kept(own_svid.as_ref());
-        let svid_version = watch::Sender::new(shown);
+        let shown = self.present_stored_svid(own_svid.as_ref());
+        self.servers.set_svid_version(shown);
         let rotation_waker = LoopWaker::new();
         let (superseded_svid_version, heard_superseded) = watch::channel(0);
-        let updates = UpdateStream {
-            host: host.clone(),
-            trust_domain: config.trust_domain.clone(),
-            cache: self.cache.clone(),
-            servers: self.servers.clone(),
-            own_svid: self.own_svid.clone(),
-            svid_version: svid_version.subscribe(),
-            saved_cache_position: cache_writer.watch_saved_cache_position(),
-            saved_bundle_sequence: trust.watch_saved_bundle_sequence(),
+        let connections = ConnectionTask {
+            connector: jobs.connector,
             superseded_svid_version,
-            trust: trust.clone(),
-            pinned_trust_domain_key: pinning.clone(),
-            last_statement_sent_epoch: 0,
-            last_resync_at: None,
-            node_reporter: self.local_api.node_reporter.clone(),
             server_refusal: self.server_refusal.clone(),
             rotation_waker: rotation_waker.clone(),
-            connected: Arc::clone(&self.connected),
-            metrics: Arc::clone(&self.metrics),
+            connected: self.connected.clone(),
         };
         let rotation = self.rotation(config, rotation_waker);
         let cache_writer = cache_writer.run(
@@ -179,18 +195,17 @@ impl AgentContext {
             servers: self.servers.clone(),
             trust: trust.clone(),
             pinned_trust_domain_key: pinning.clone(),
-            tls: self.tls.clone(),
             cache: self.cache.clone(),
-            svid_version,
             last_svid_version: shown,
             superseded_svid_watch: SupersededSvidWatch::new(heard_superseded),
             recertified_serial: None,
+            shed_attempts: 0,
             post_quantum: PostQuantumSwitch::new(config, &trust),
             audit_log_checks: self.audit_log_checks.clone(),
             metrics: Arc::clone(&self.metrics),
         };
         let health = HealthMonitor::new(self, rotation.needs_svids.subscribe(), readiness);
-        health.start(agent_svid.svid_version.subscribe(), tasks);
+        health.start(self.servers.watch_svid_version(), tasks);
         let (failed, failure) = oneshot::channel();
         let stop = tasks.cancellation_token();
         tasks.spawn("agent svid", async move {
@@ -199,17 +214,21 @@ impl AgentContext {
                 let _ = failed.send(error);
             }
         });
-        tasks.spawn("updates", updates.run(tasks.cancellation_token()));
+        spawn_until_stopped(
+            tasks,
+            "connections",
+            connections.run(jobs.connection_commands),
+        );
         tasks.spawn("rotation", rotation.run(tasks.cancellation_token()));
         tasks.spawn("cache", cache_writer);
-        self.look_up(pinning.clone(), pending_log_checks, tasks);
-        self.learn(trust, pinning, readiness, tasks);
+        self.start_log_checks(pinning.clone(), jobs.log_checks, tasks);
+        self.start_trust_tasks(trust, pinning, readiness, tasks);
         (lock, failure)
     }
 
     /// Starts the tasks that track the trust bundle and save the signed statement used for recovery after a server
     /// restore.
-    fn learn(
+    fn start_trust_tasks(
         &self,
         trust: ServerTrust,
         pinned_trust_domain_key: PinnedTrustDomainKey,
@@ -219,33 +238,30 @@ impl AgentContext {
         let entropy = Arc::clone(&self.local_api.host.entropy);
         let following = trust.follow_cache(entropy, self.cache.clone(), tasks.cancellation_token());
         tasks.spawn("trust", following);
-        tasks.spawn(
-            "servers",
-            self.servers.clone().run(tasks.cancellation_token()),
+        spawn_until_stopped(
+            tasks,
+            "addresses",
+            self.servers.addresses.clone().save_changes(),
         );
-        self.keep_statements(pinned_trust_domain_key.clone(), tasks);
-        let gate = readiness.add_condition("first update");
-        let first_update = self
-            .clone()
-            .first_update(gate, pinned_trust_domain_key, tasks.clone());
-        tasks.spawn("first update", first_update);
-    }
-
-    fn keep_statements(&self, pinned_trust_domain_key: PinnedTrustDomainKey, tasks: &Tasks) {
         let (cache, servers) = (self.cache.clone(), self.servers.clone());
-        let keeping =
+        let saving =
             pinned_trust_domain_key.save_statements(cache, servers, self.connected.subscribe());
-        let stop = tasks.cancellation_token();
-        tasks.spawn("statements", async move {
-            tokio::select! {
-                () = keeping => {}
-                () = stop.cancelled() => {}
+        spawn_until_stopped(tasks, "statements", saving);
+        let gate = readiness.add_condition("first update");
+        let mut states = self.cache.watch();
+        spawn_until_stopped(tasks, "first update", async move {
+            if states
+                .wait_for(|state| state.position.is_some())
+                .await
+                .is_ok()
+            {
+                gate.complete();
             }
         });
     }
 
     /// Starts checking issued SVIDs against the audit log.
-    fn look_up(
+    fn start_log_checks(
         &self,
         pinned_trust_domain_key: PinnedTrustDomainKey,
         pending_log_checks: PendingAuditLogChecks,
@@ -264,7 +280,7 @@ impl AgentContext {
     }
 
     /// Presents the stored SVID to servers unless it has expired. Returns its version, or 0.
-    fn show_kept(&self, identity: Option<&StoredIdentity>) -> u64 {
+    fn present_stored_svid(&self, identity: Option<&StoredIdentity>) -> u64 {
         let now = self.local_api.host.clock.now();
         let holds = identity.filter(|own| own.svid.validity().not_after >= now);
         self.own_svid.set(holds.map(|own| Arc::clone(&own.svid)));
@@ -284,39 +300,15 @@ impl AgentContext {
             needs_svids: watch::Sender::new(!self.cache.current().entries.is_empty()),
         }
     }
+}
 
-    /// Marks the agent as ready after its first update, and then learns the trust-domain key if none is pinned.
-    async fn first_update(
-        self,
-        pending_condition: PendingCondition,
-        pinned_trust_domain_key: PinnedTrustDomainKey,
-        tasks: Tasks,
-    ) {
-        let mut states = self.cache.watch();
-        let mut connected = self.connected.subscribe();
-        let stop = tasks.cancellation_token();
-        // This wait and those below fail only if the sender was dropped, which means that the agent is shutting down.
-        tokio::select! {
-            known = states.wait_for(|state| state.position.is_some()) => if known.is_err() { return },
-            () = stop.cancelled() => return,
-        }
-        pending_condition.complete();
-        let learning = async {
-            let mut backoff = Backoff::new(PIN_FETCH_RETRY_FIRST, PIN_FETCH_RETRY_MAX);
-            while pinned_trust_domain_key.pin().is_none() {
-                if connected.wait_for(|connected| *connected).await.is_err() {
-                    return;
-                }
-                if let Some(server) = self.servers.current() {
-                    let seen = self.cache.current().bundle_epoch_and_sequence();
-                    pinned_trust_domain_key
-                        .learn_pin(self.servers.channel(&server), seen)
-                        .await;
-                }
-                let draw = draw_u64(self.local_api.host.entropy.as_ref());
-                tokio::time::sleep(backoff.next_delay(draw)).await;
-            }
-        };
-        stop.run_until_cancelled(learning).await;
-    }
+fn spawn_until_stopped(
+    tasks: &Tasks,
+    name: &'static str,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
+    let (stop, task) = (tasks.cancellation_token(), Box::pin(task));
+    tasks.spawn(name, async move {
+        stop.run_until_cancelled(task).await;
+    });
 }

@@ -21,8 +21,8 @@ use crate::{
     },
     code,
     config::{AttestationEvidence, CacheKeyLocation, Config},
+    connection::address_book::AddressBook,
     pinning::PinnedTrustDomainKey,
-    server_tls::{self, ClientTls},
     storage_health::{CACHE_FILE, StorageHealth},
     trust::ServerTrust,
 };
@@ -33,6 +33,7 @@ pub(super) struct StartupResources {
     pub storage: StorageHealth,
     pub store: IdentityStore,
     pub identity: Option<StoredIdentity>,
+    pub addresses: AddressBook,
     pub trust: ServerTrust,
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
     pub attestor: Option<Box<dyn NodeAttestor>>,
@@ -68,15 +69,9 @@ pub(super) fn open_files(
             None
         }
     };
-    let anybody = ClientTls(server_tls::unverified_server_tls(Arc::clone(&host.clock))?);
     let configured = config.trust_domain_key;
-    let pinning = PinnedTrustDomainKey::open(
-        host.clone(),
-        domain.clone(),
-        &config.data_dir,
-        configured,
-        anybody,
-    );
+    let pinning =
+        PinnedTrustDomainKey::open(host.clone(), domain.clone(), &config.data_dir, configured);
     let trust = ServerTrust::open(
         Arc::clone(&host.disk),
         domain,
@@ -89,10 +84,13 @@ pub(super) fn open_files(
     let (cache_writer, state) = cache_writer(host, config, own.as_ref(), now);
     let state = pinning.retain_vouched(state);
     trust.update_from_cache(&state);
+    let addresses = AddressBook::open(host, &config.data_dir, config.server_addresses.clone());
+    addresses.set_advertised(&state.defaults.servers);
     Ok(StartupResources {
         lock,
         store,
         identity: own,
+        addresses,
         trust,
         pinned_trust_domain_key: pinning,
         attestor,

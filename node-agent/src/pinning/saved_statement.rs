@@ -9,32 +9,25 @@ use std::{io, path::PathBuf, sync::Arc, time::Duration};
 use mintmark_identity::{bundle::Bundle, entropy::draw_u64, statement::TrustDomainKeyPin};
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse, Statement};
 use mintmark_proto::statement::{VerifiedStatement, verify_statement_response};
-use mintmark_runtime::{
-    Host,
-    backoff::{Backoff, random_fraction},
-    disk::MODE_PUBLIC,
-};
+use mintmark_runtime::{Host, backoff::random_fraction, disk::MODE_PUBLIC};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 
-use super::PinnedTrustDomainKey;
+use super::{PinnedTrustDomainKey, statement_status};
 use crate::{
     cache::{
         AgentCache,
         state::{AgentState, ServerPosition},
     },
     code,
-    server_client::ServerClient,
+    connection::{ServerClient, timing::SLOW_RETRY},
 };
 
 /// Jitter window that staggers the fleet's requests after a bundle change.
 const FETCH_JITTER: Duration = Duration::from_secs(2);
 /// The longest window that a server can request instead.
 const FETCH_JITTER_MAX: Duration = Duration::from_secs(60);
-/// Backoff limits for fetching a statement.
-const FETCH_RETRY_FIRST: Duration = Duration::from_secs(1);
-const FETCH_RETRY_MAX: Duration = Duration::from_secs(300);
 
 /// Epoch and sequence of a bundle.
 type BundlePosition = (u64, u64);
@@ -186,7 +179,7 @@ impl SavedTrustStatement {
 }
 
 impl PinnedTrustDomainKey {
-    /// Fetches and saves a statement for each new bundle, while `connected`.
+    /// Learns the pin if necessary, and saves a statement for each new bundle, while `connected`.
     pub async fn save_statements(
         self,
         cache: AgentCache,
@@ -194,22 +187,22 @@ impl PinnedTrustDomainKey {
         mut connected: watch::Receiver<bool>,
     ) {
         let mut states = cache.watch();
-        let mut backoff = Backoff::new(FETCH_RETRY_FIRST, FETCH_RETRY_MAX);
+        let mut backoff = SLOW_RETRY;
         loop {
             let is_due = states.wait_for(|state| {
-                state.position.is_some() && self.kept.is_older(state.bundle_epoch_and_sequence())
+                state.position.is_some()
+                    && (self.pin().is_none()
+                        || self.kept.is_older(state.bundle_epoch_and_sequence()))
             });
             let is_over = is_due.await.is_err();
             if is_over || connected.wait_for(|connected| *connected).await.is_err() {
                 return;
             }
-            let draw = draw_u64(self.host.entropy.as_ref());
-            let spread = cache
-                .current()
-                .statement_spread
-                .clamp(FETCH_JITTER, FETCH_JITTER_MAX);
-            tokio::time::sleep(random_fraction(spread, draw)).await;
-            if self.keep_statement(&servers, &cache).await {
+            let is_done = match self.pin() {
+                Some(_) => self.keep_statement(&servers, &cache).await,
+                None => self.request_pin(&servers, &cache).await,
+            };
+            if is_done {
                 backoff.reset();
             } else {
                 let draw = draw_u64(self.host.entropy.as_ref());
@@ -218,12 +211,25 @@ impl PinnedTrustDomainKey {
         }
     }
 
+    async fn request_pin(&self, servers: &ServerClient, cache: &AgentCache) -> bool {
+        let seen = cache.current().bundle_epoch_and_sequence();
+        let learning = servers.call(|connection| async move {
+            self.learn_pin(connection.channel, seen)
+                .await
+                .map_err(statement_status)
+        });
+        let warn = |error: &tonic::Status| tracing::warn!(%error, "the trust-domain key has not been learned yet");
+        learning.await.inspect_err(warn).is_ok()
+    }
+
     /// Fetches and saves a statement that lists the authorities, and returns true on success. Older releases do not
     /// provide such statements.
     async fn keep_statement(&self, servers: &ServerClient, cache: &AgentCache) -> bool {
-        let Some(server) = servers.current() else {
-            return false;
-        };
+        let spread = cache
+            .current()
+            .statement_spread
+            .clamp(FETCH_JITTER, FETCH_JITTER_MAX);
+        tokio::time::sleep(random_fraction(spread, draw_u64(&*self.host.entropy))).await;
         let min_epoch_and_sequence = cache.current().bundle_epoch_and_sequence();
         let first = self.kept.first.lock().clone();
         if let Some(first) = first.filter(|first| first.position == min_epoch_and_sequence) {
@@ -232,13 +238,16 @@ impl PinnedTrustDomainKey {
         }
         // Omit the nonce, so that the server can sign once for all agents. The connection is verified, and stale
         // statements are rejected.
-        let question = GetStatementRequest::default();
-        let asked = self.signed_statement(
-            servers.channel(&server),
-            question,
-            self.pin(),
-            min_epoch_and_sequence,
-        );
+        let asked = servers.call(|connection| async move {
+            let request = GetStatementRequest::default();
+            let fetching = self.signed_statement(
+                connection.channel,
+                request,
+                self.pin(),
+                min_epoch_and_sequence,
+            );
+            fetching.await.map_err(statement_status)
+        });
         match asked.await {
             Ok((statement, signed)) if statement.lists_authorities => {
                 self.kept

@@ -9,11 +9,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::{grpc_status::overload_delay, issuer::IssueError, server_client::ServerClient};
+use crate::{grpc_status::overload_delay, issuer::IssueError};
 
 /// Returns the urgency of renewing an SVID with this validity period. Renewal starts before the halfway point, so if an
 /// SVID is in its last quarter, renewal has been failing for a while.
-pub(super) fn renewal_urgency(validity: Validity, is_tainted: bool, now: Timestamp) -> Urgency {
+#[must_use]
+pub fn renewal_urgency(validity: Validity, is_tainted: bool, now: Timestamp) -> Urgency {
     let ttl = validity.not_after.since(validity.issue_time());
     if validity.remaining(now) <= ttl / 4 {
         Urgency::Expiring
@@ -21,17 +22,6 @@ pub(super) fn renewal_urgency(validity: Validity, is_tainted: bool, now: Timesta
         Urgency::Normal
     } else {
         Urgency::Deferrable
-    }
-}
-
-/// Fails over to the next server if the shed request was urgent. Servers shed urgent requests last, so this server is
-/// unlikely to renew the SVID in time. Other requests are retried on the same server, because failing over would add
-/// handshakes to the overload.
-pub fn fail_over_if_urgent(servers: &ServerClient, urgency: Urgency) {
-    if urgency == Urgency::Expiring
-        && let Some(current) = servers.current()
-    {
-        servers.deprioritize(&current);
     }
 }
 
@@ -77,8 +67,6 @@ impl RetryHints {
 mod tests {
     use std::time::Duration;
 
-    use mintmark_runtime::{testing::MemoryHost, tls::ClientConfigSource};
-
     use super::*;
     use crate::grpc_status::tests::overloaded;
 
@@ -97,21 +85,6 @@ mod tests {
             let urgency = renewal_urgency(validity, is_tainted, at(now));
             assert_eq!(urgency, expected, "{now}");
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_a_shed_urgent_request_moves_the_agent_to_another_server() {
-        let host = MemoryHost::new(Timestamp::UNIX_EPOCH, 3).host();
-        let tls: ClientConfigSource = Arc::new(|| unreachable!("nothing is sent"));
-        let known = ["a:1", "b:1"].iter().filter_map(|text| text.parse().ok());
-        let servers = ServerClient::new(&host, tls, known.collect(), Arc::default());
-        let first = servers.current();
-        for urgency in [Urgency::Deferrable, Urgency::Normal] {
-            fail_over_if_urgent(&servers, urgency);
-            assert_eq!(servers.current(), first);
-        }
-        fail_over_if_urgent(&servers, Urgency::Expiring);
-        assert_ne!(servers.current(), first);
     }
 
     #[tokio::test(start_paused = true)]

@@ -92,7 +92,7 @@ async fn the_connection_of_the_statement_verifies_its_peer_when_it_reconnects() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_without_a_cache_is_not_as_patient_with_a_hung_server_as_an_enrolment() {
+async fn a_hung_server_barely_delays_a_restart_without_a_cache() {
     let mut bed = Bed::new().await;
     bed.config.cache_key = CacheKeyLocation::Off;
     bed.start().await.stop().await;

@@ -536,6 +536,9 @@ async fn servers_that_are_learned_are_used_when_the_configured_one_is_gone() {
 #[tokio::test(start_paused = true)]
 async fn a_stale_server_is_left_for_a_fresh_one_and_kept_until_there_is_one() {
     let mut bed = Bed::new().await;
+    // An address that is not advertised might be a load balancer.
+    let own = bed.config.server_addresses[0].to_string();
+    bed.world.with(|inner| inner.servers = vec![own]);
     bed.world.put_entry(entry("a", "/a"));
     let agent = bed.start().await;
     wait_state(&agent, |state| state.svids.len() == 1).await;

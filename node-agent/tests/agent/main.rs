@@ -16,6 +16,7 @@
     reason = "tests"
 )]
 
+mod addresses;
 mod attestation;
 mod attestor_outages;
 mod broker;

@@ -3,7 +3,7 @@
 //! The kernel may deliver loopback TCP late, which paused time would turn into a timeout. A write to a Unix socket is
 //! readable at once.
 
-use std::{io, path::Path, sync::Arc};
+use std::{cell::Cell, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use mintmark_runtime::{
@@ -15,6 +15,14 @@ use mintmark_runtime::{
 thread_local! {
     /// Each test runs on one thread, so it has all addresses to itself.
     static TCP: MemoryNetwork = MemoryNetwork::new();
+    /// The answer for every name. Without one, hosts are addressed by name.
+    pub static DNS: Cell<Option<DnsAnswer>> = const { Cell::new(None) };
+}
+
+#[derive(Clone, Copy)]
+pub struct DnsAnswer {
+    pub delay: Duration,
+    pub ip: Option<IpAddr>,
 }
 
 /// The real machine, except for TCP.
@@ -32,6 +40,12 @@ struct TestNetwork(MemoryNetwork);
 impl Network for TestNetwork {
     async fn connect(&self, address: &Address) -> io::Result<BoxStream> {
         self.0.connect(address).await
+    }
+
+    async fn resolve(&self, _: &Address) -> io::Result<Vec<IpAddr>> {
+        let answer = DNS.get().ok_or(io::ErrorKind::Unsupported)?;
+        tokio::time::sleep(answer.delay).await;
+        Ok(vec![answer.ip.ok_or(io::ErrorKind::NotFound)?])
     }
 
     async fn listen(&self, address: &Address) -> io::Result<Box<dyn Listener>> {

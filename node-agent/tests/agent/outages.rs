@@ -2,7 +2,6 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use mintmark_proto::mintmark::agent::v1::Update;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
 
@@ -223,28 +222,35 @@ async fn a_failed_poll_is_repeated_early_only_if_the_secret_may_be_withdrawn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_large_fleet_backs_off_from_a_server_that_finishes_no_handshake() {
-    let mut attempts = Vec::new();
-    for statement_spread_ms in [100, 50_000] {
+async fn servers_that_finish_no_handshake_get_few_connections() {
+    // They hang, or close each connection as a server that sheds handshakes does.
+    for (hold_ms, expected) in [(60_000, 15..=20), (1_400, 25..=39)] {
         let mut bed = Bed::new().await;
-        let agent = bed.start().await;
-        bed.world.push(Update {
-            statement_spread_ms,
-            ..Update::default()
-        });
-        wait_state(&agent, |state| !state.statement_spread.is_zero()).await;
-        bed.stop_server().await;
-        let (host, address) = (bed.host(), &bed.config.server_addresses[0]);
-        let mut congested = host.network.listen(address).await.unwrap();
-        let (mut held, end) = (Vec::new(), Instant::now() + Duration::from_secs(400));
-        while let Ok(connection) = timeout_at(end, congested.accept()).await {
-            held.push(connection.unwrap());
+        bed.start().await.stop().await;
+        let (host, any_port) = (bed.host(), "127.0.0.1:0".parse().unwrap());
+        let end = Instant::now() + Duration::from_secs(60);
+        let mut counters = tokio::task::JoinSet::new();
+        bed.config.server_addresses.clear();
+        for _ in 0..3 {
+            let mut listener = host.network.listen(&any_port).await.unwrap();
+            bed.config
+                .server_addresses
+                .push(listener.local_address().parse().unwrap());
+            counters.spawn(async move {
+                let mut count = 0;
+                while let Ok(connection) = timeout_at(end, listener.accept()).await {
+                    count += 1;
+                    tokio::spawn(async move {
+                        sleep(Duration::from_millis(hold_ms)).await;
+                        drop(connection);
+                    });
+                }
+                count
+            });
         }
-        attempts.push(held.len());
+        let agent = bed.launch().await;
+        let connections: u32 = counters.join_all().await.iter().sum();
+        assert!(expected.contains(&connections), "{hold_ms}: {connections}");
         agent.stop().await;
     }
-    assert!(
-        (10..attempts[0] * 2 / 3).contains(&attempts[1]),
-        "{attempts:?}"
-    );
 }

@@ -275,15 +275,17 @@ async fn in_its_turn_an_agent_renews_its_workloads_in_one_call_and_then_itself()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_superseded_stream_waits_briefly_for_the_new_svid_before_it_is_reopened() {
+async fn a_superseded_stream_is_reopened_only_with_the_new_svid() {
     let bed = Bed::new().await;
-    let _agent = bed.start().await;
+    let agent = bed.start().await;
+    let id = agent.agent_id().unwrap().to_string();
     let superseded = crate::fake_server::denied("MM-1106");
     bed.world
         .with(|inner| inner.stream_error = Some(superseded));
     bed.world.wake();
-    for streams in [1, 2] {
-        tokio::time::sleep(Duration::from_millis(600)).await;
-        assert_eq!(bed.world.with(|inner| inner.resumed_from.len()), streams);
-    }
+    tokio::time::sleep(Duration::from_millis(1_200)).await;
+    let streams_and_svids = bed
+        .world
+        .with(|inner| (inner.resumed_from.len(), inner.agents[&id].len()));
+    assert_eq!(streams_and_svids, (2, 2));
 }

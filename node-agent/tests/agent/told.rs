@@ -50,8 +50,8 @@ async fn when_a_server_tells_of_the_bundle_that_the_agent_has_the_next_one_is_as
     let agent = bed.launch().await;
     bed.world.put_entry(entry("a", "/a"));
     wait_state(&agent, |state| !state.svids.is_empty()).await;
-    wait_for_line(&log, &["statement does not change the bundle"]).await;
-    assert_eq!(log.count(&["failed to get the agent SVID; retrying"]), 1);
+    assert_eq!(bed.world.with(|inner| inner.outdated_statements), 0);
+    assert_eq!(log.count(&["failed to get the agent SVID; retrying"]), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -104,19 +104,19 @@ fn a_statement_by_the_pinned_key_is_believed_and_without_a_pin_the_key_is_learne
 #[test]
 fn a_statement_for_a_batch_must_list_the_nonce() {
     let server = Server::new();
-    let is_shared = |nonces: &[&str]| {
+    let is_valid = |nonces: &[&str]| {
         let response = server.sign(&Statement {
             nonce: Vec::new(),
             batch_nonces: nonces.iter().map(|one| one.as_bytes().to_vec()).collect(),
             ..server.statement()
         });
         let verified = check(&response, Some(server.pin()), (0, 0));
-        verified.ok().map(|verified| verified.is_shared)
+        verified.is_ok()
     };
-    assert_eq!(is_shared(&["nonce"]), Some(false));
-    assert_eq!(is_shared(&["other", "nonce"]), Some(true));
-    assert_eq!(is_shared(&["non", "ce", ""]), None);
-    assert_eq!(is_shared(&[]), None);
+    assert!(is_valid(&["nonce"]));
+    assert!(is_valid(&["other", "nonce"]));
+    assert!(!is_valid(&["non", "ce", ""]));
+    assert!(!is_valid(&[]));
 }
 
 #[test]

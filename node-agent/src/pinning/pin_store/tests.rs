@@ -53,7 +53,6 @@ fn statement(key: &Key, position: (u64, u64)) -> VerifiedStatement {
         pin: key.pin,
         log_vkey: String::new(),
         lists_authorities: true,
-        is_shared: false,
         server_time: None,
     }
 }

@@ -1,0 +1,269 @@
+//! Assigns calls to links.
+//!
+//! A call uses the stream's link. If that fails or is slow, it uses another one, which the search provides, and the
+//! stream follows. A call gives up once every server has failed it.
+
+use mintmark_runtime::backoff::Backoff;
+
+use super::{Action, CallId, LinkId, Machine, Phase, Server, StreamHealth, Time};
+use crate::connection::{
+    failure::Failure,
+    timing::{CALL_PATIENCE, CALL_TIMEOUT, CONTRADICTION_TIMEOUT, RETRY},
+};
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CallKind<A> {
+    /// Needs the agent's SVID. It fails at once during an outage, so that its caller can use a cached result.
+    Authenticated,
+    /// Obtains the agent's SVID. It waits for the next attempt at each server.
+    OwnSvid,
+    /// Like `Authenticated`, for a result that must come from this server.
+    To(A),
+}
+
+#[derive(Debug)]
+struct Request<A> {
+    link: LinkId,
+    address: A,
+    /// `None` while the request is in flight.
+    retry_at: Option<Time>,
+}
+
+#[derive(Debug)]
+pub(super) struct Call<A> {
+    kind: CallKind<A>,
+    requests: Vec<Request<A>>,
+    failed_servers: Vec<A>,
+    backoff: Backoff,
+    next_request_at: Time,
+    deadline: Time,
+    is_denied: bool,
+}
+
+impl<A: Clone + Eq> Call<A> {
+    fn may_use(&self, address: &A, has_svid: bool) -> bool {
+        match &self.kind {
+            CallKind::Authenticated => has_svid,
+            CallKind::OwnSvid => true,
+            CallKind::To(server) => has_svid && server == address,
+        }
+    }
+
+    fn request_on(&self, link: LinkId) -> Option<&Request<A>> {
+        self.requests.iter().find(|request| request.link == link)
+    }
+
+    fn in_flight(&self) -> impl Iterator<Item = &Request<A>> {
+        self.requests.iter().filter(|one| one.retry_at.is_none())
+    }
+
+    fn exclude(&mut self, address: &A) {
+        if !self.failed_servers.contains(address) {
+            self.failed_servers.push(address.clone());
+        }
+    }
+}
+
+enum Route<A> {
+    Send(LinkId, A),
+    Wait,
+    GiveUp,
+}
+
+impl<A: Clone + Eq> Machine<A> {
+    pub(super) fn start_call(&mut self, id: CallId, kind: CallKind<A>) {
+        let is_known_to_fail = |server: &&Server<A>| {
+            kind != CallKind::OwnSvid
+                && server.failures.last.is_some()
+                && (!self.has_fresh_stream() || self.now < server.failures.retry_at)
+        };
+        let failed = self.servers.iter().filter(is_known_to_fail);
+        let call = Call {
+            failed_servers: failed.map(|server| server.address.clone()).collect(),
+            kind,
+            requests: Vec::new(),
+            backoff: RETRY,
+            next_request_at: self.now,
+            deadline: self.now + CALL_TIMEOUT,
+            is_denied: false,
+        };
+        self.calls.insert(id, call);
+    }
+
+    pub(super) fn fail_request(&mut self, id: CallId, link: LinkId, failure: Failure) {
+        let jitter_seed = self.jitter_seed();
+        let Some(call) = self.calls.get_mut(&id) else {
+            return;
+        };
+        let Some(request) = call.requests.iter_mut().find(|one| one.link == link) else {
+            return;
+        };
+        let delay = match failure {
+            Failure::Overloaded(delay) => delay.max(call.backoff.next_delay(jitter_seed)),
+            _ => call.backoff.next_delay(jitter_seed),
+        };
+        request.retry_at = Some(self.now + delay);
+        call.next_request_at = self.now;
+        if failure.ends_link() {
+            return self.record_failure(link, failure);
+        }
+        let address = request.address.clone();
+        call.exclude(&address);
+        if matches!(failure, Failure::Denied(_)) && !call.is_denied {
+            // Servers that failed earlier may have recovered, and can then contradict the denial.
+            (call.is_denied, call.deadline) = (true, self.now + CONTRADICTION_TIMEOUT);
+            call.requests
+                .retain(|one| one.link == link || one.retry_at.is_none());
+            call.failed_servers.retain(|server| *server == address);
+            if self.denial.is_none() {
+                self.retry_all_except(&address);
+            }
+        } else if !self.has_svid && !call.is_denied {
+            // There is no stream to reveal that a load balancer has picked an unhealthy server.
+            self.record_failure(link, failure);
+        }
+    }
+
+    pub(super) fn end_call(&mut self, id: CallId, link: Option<LinkId>) {
+        let call = self.calls.remove(&id);
+        let (Some(call), Some(index)) = (call, link.and_then(|link| self.server_of(link))) else {
+            return;
+        };
+        let server = &mut self.servers[index];
+        if let Some(link) = server
+            .link
+            .as_mut()
+            .filter(|link| link.phase == Phase::Ready)
+        {
+            (link.progress_at, link.has_responded) = (self.now, true);
+        }
+        if !matches!(call.kind, CallKind::To(_)) {
+            self.preferred = Some(server.address.clone());
+        }
+    }
+
+    pub(super) fn exclude_from_calls(&mut self, address: &A) {
+        for call in self.calls.values_mut() {
+            call.exclude(address);
+        }
+    }
+
+    /// Called before the stream fails over to `address`. Calls that wait for an unhealthy server follow it.
+    pub(super) fn repeat_stranded_calls(&mut self, address: &A) {
+        let health = self.stream().map(|(_, health)| health);
+        for call in self.calls.values_mut() {
+            let is_stranded = match health {
+                Some(health) => health != StreamHealth::Fresh,
+                None => call.in_flight().all(|request| request.address != *address),
+            };
+            if is_stranded {
+                call.next_request_at = self.now;
+            }
+        }
+    }
+
+    pub(super) fn route_calls(&mut self) {
+        if self.calls.is_empty() {
+            return;
+        }
+        let mut calls = std::mem::take(&mut self.calls);
+        calls.retain(|id, call| {
+            loop {
+                match self.route(call) {
+                    Route::Send(link, address) => self.send(*id, call, link, address),
+                    Route::Wait => return true,
+                    Route::GiveUp => {
+                        self.actions.push(Action::GiveUp(*id));
+                        return false;
+                    }
+                }
+            }
+        });
+        self.calls = calls;
+    }
+
+    fn route(&self, call: &Call<A>) -> Route<A> {
+        if self.has_passed(call.deadline) {
+            return Route::GiveUp;
+        }
+        if !self.has_passed(call.next_request_at) {
+            return Route::Wait;
+        }
+        let mut links = self.connected_links();
+        links.retain(|(_, address)| call.may_use(address, self.has_svid));
+        let unused = links
+            .iter()
+            .find(|(link, _)| call.request_on(*link).is_none());
+        let is_exhausted = |server: &Server<A>| {
+            !call.may_use(&server.address, self.has_svid)
+                || call.failed_servers.contains(&server.address)
+        };
+        if unused.is_none()
+            && call.in_flight().next().is_none()
+            && self.servers.iter().all(is_exhausted)
+        {
+            return Route::GiveUp;
+        }
+        // While a silent server keeps the call waiting, the others may recover.
+        let is_retry_due = |(link, _): &&(LinkId, &A)| {
+            let retry_at = call.request_on(*link).and_then(|request| request.retry_at);
+            !call.is_denied && retry_at.is_some_and(|time| self.has_passed(time))
+        };
+        let next = unused.or_else(|| links.iter().find(is_retry_due));
+        next.map_or(Route::Wait, |&(link, address)| {
+            Route::Send(link, address.clone())
+        })
+    }
+
+    fn send(&mut self, id: CallId, call: &mut Call<A>, link: LinkId, address: A) {
+        if call.requests.is_empty() {
+            call.deadline = self.now + CALL_TIMEOUT;
+        }
+        call.requests.retain(|request| request.link != link);
+        call.requests.push(Request {
+            link,
+            address,
+            retry_at: None,
+        });
+        // All servers get the chance to contradict a denial.
+        if !call.is_denied {
+            call.next_request_at = self.now + CALL_PATIENCE;
+        }
+        self.actions.push(Action::Send(id, link));
+    }
+
+    /// Returns the links that can carry a call, best first.
+    fn connected_links(&self) -> Vec<(LinkId, &A)> {
+        let mut servers: Vec<_> = self.servers.iter().collect();
+        servers.sort_by_key(|server| (!self.is_preferred(server), server.failures.last.is_some()));
+        let others = servers.into_iter().filter_map(|server| {
+            let link = server.link.filter(|link| link.is_connected())?;
+            Some((link.id, &server.address))
+        });
+        let stream = self.stream.iter().map(|one| (one.link, &one.address));
+        stream.chain(others).collect()
+    }
+
+    /// Returns true if a call is waiting for a link that this server could provide.
+    pub(super) fn does_call_need(&self, server: &Server<A>) -> bool {
+        self.any_call_for(server, |call| call.next_request_at <= self.now)
+    }
+
+    /// Also counts calls that are retrying a failed server, which must not interrupt a slow handshake with this one.
+    pub(super) fn may_call_need(&self, server: &Server<A>) -> bool {
+        self.any_call_for(server, |call| {
+            call.next_request_at <= self.now || call.backoff.consecutive_failures() > 0
+        })
+    }
+
+    fn any_call_for(&self, server: &Server<A>, condition: impl Fn(&Call<A>) -> bool) -> bool {
+        let is_match = |call| condition(call) && call.may_use(&server.address, self.has_svid);
+        !self.calls.is_empty()
+            && !self.has_stream_at(&server.address)
+            && self.calls.values().any(is_match)
+    }
+
+    pub(super) fn has_denied_call(&self) -> bool {
+        self.calls.values().any(|call| call.is_denied)
+    }
+}
