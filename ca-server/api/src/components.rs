@@ -1,7 +1,7 @@
 //! Constructs a server's components and wires them into the services. This code is shared between production and tests.
 //!
 //! [`Components`] is only used during startup and is dropped before the server is returned. Services and jobs keep only
-//! the handles that they need (decision 0117).
+//! the handles that they need (docs/design/code.md).
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
 //! Adds, promotes and removes Raft members, one change at a time.
 //!
-//! - A learner is promoted only when its log has nearly caught up and it holds the audit leaves (docs/decisions/0043).
+//! - A learner is promoted only when its log has nearly caught up and it holds the audit leaves
+//!   (docs/design/membership.md).
 //! - The last voter is never removed. A voter is also not removed if that would leave too few reachable voters.
 //! - If a membership change is interrupted by a leader change, the next leader completes it before starting another.
 

@@ -1,6 +1,6 @@
 //! Pushes committed changes to the agents that they affect.
 //!
-//! A stream has no timer and is idle until the hub wakes it. Wake-ups carry no data. The stream reads the state and
+//! A stream sends only heartbeats until the hub wakes it. Wake-ups carry no data. The stream reads the state and
 //! sends the changes since its last update, so repeated wake-ups are harmless.
 
 #![allow(

@@ -38,7 +38,7 @@ use crate::config::limits::{CONNECTIONS, ListenerLimits};
 /// Maximum connection age, which rebalances agents across servers.
 const CONNECTION_AGE: Duration = Duration::from_secs(30 * 60);
 /// Interval between server keep-alive pings. These only clean up connections from vanished agents, since agents send
-/// their own pings to detect a dead server. Pings are the only cost of an idle fleet.
+/// their own pings to detect a dead server.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 /// Maximum concurrent calls per agent connection.
 const STREAMS_MAX: u32 = 256;

@@ -1,9 +1,9 @@
 //! Reconciles the Raft membership with the servers in the replicated state.
 //!
 //! On the leader, this job adds missing servers and updates addresses. It promotes servers, except designated
-//! non-voters, once they have caught up and have the audit leaves (decision 0043). It also removes leaving servers and
-//! then deletes their records (`removal`). The job runs periodically and after every change, so a new leader completes
-//! any interrupted work.
+//! non-voters, once they have caught up and have the audit leaves (docs/design/membership.md). It also removes leaving
+//! servers and then deletes their records (`removal`). The job runs periodically and after every change, so a new
+//! leader completes any interrupted work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

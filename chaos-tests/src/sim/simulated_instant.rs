@@ -7,7 +7,7 @@
 
 #![allow(
     unsafe_code,
-    reason = "a symbol of the C library is replaced: docs/decisions/0001"
+    reason = "a symbol of the C library is replaced: docs/design/code.md"
 )]
 
 use std::cell::Cell;

@@ -3,7 +3,7 @@
 //!
 //! A path is reported only in three cases: the agent finds the process's executable at that path, the agent found it
 //! there earlier while the same process was running it, or the file was opened at that path through one of the agent's
-//! own mounts. See `docs/decisions/0050-what-a-path-selector-names.md` for the rationale.
+//! own mounts. See `docs/design/agent.md` for the rationale.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! Verifies that the cluster can commit by committing a no-op command (decision 0109).
+//! Verifies that the cluster can commit by committing a no-op command (docs/design/consensus.md).
 //!
 //! The command is an empty batch of acknowledgements, which every release accepts from a server and which produces no
 //! audit event. Concurrent or frequent requests share a single probe, so callers cannot use probes to flood the log.

@@ -1,4 +1,4 @@
-//! The two database layouts for hash tiles (decision 0110).
+//! The two database layouts for hash tiles (docs/design/audit-log.md).
 //!
 //! A full tile is slightly larger than two pages, so it occupies four pages when stored as a single record. The compact
 //! layout splits it into two one-page records and a short remainder. The remainders are stored in a separate table,

@@ -1,4 +1,5 @@
-//! The two layouts of audit leaves in their database: one row per leaf, and compressed blocks (decision 0110).
+//! The two layouts of audit leaves in their database: one row per leaf, and compressed blocks
+//! (docs/design/audit-log.md).
 //!
 //! Rows store the incomplete last block and all leaves written before format 6. A row takes precedence over the block
 //! that covers its index, so the leaves of a corrupt block can be restored incrementally.

@@ -1,4 +1,4 @@
-//! Reseals the vault under another KEK, and tells the operator what to do next (decision 0135).
+//! Reseals the vault under another KEK, and tells the operator what to do next (docs/design/keys.md).
 //!
 //! The vault file is replaced only after the new key has been proved. Key services and ordinary files are proved at
 //! once. Any other key seals a staged file first, and is proved when it decrypts that file at a later start.

@@ -2,7 +2,7 @@
 //!
 //! gRPC's C core sends the percent-encoded socket path, and grpc-java the bare path. The HTTP/2 library resets any
 //! stream whose authority [`http::uri::Authority`] rejects, so those clients would not work
-//! (`docs/decisions/0022-a-filter-for-authorities.md`). This filter replaces such an authority with
+//! (`docs/design/agent.md`). This filter replaces such an authority with
 //! [`PLACEHOLDER_AUTHORITY`] before the library reads it.
 //!
 //! A connection with only valid authorities passes through unchanged, and the output does not depend on how the input
