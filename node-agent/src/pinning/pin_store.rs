@@ -188,6 +188,7 @@ impl PinStore {
         let revoked = revoked.ok_or(KeyChangeError::InvalidRevocation)?;
         self.try_update(|state| {
             let requires_revocation = state.requires_revocation();
+            let may_be_recreated = state.has_new_roots && self.configured.is_none();
             (state.is_changing, state.has_new_roots) = (false, false);
             for key in revoked {
                 remember(&mut state.record.revoked, key);
@@ -210,6 +211,11 @@ impl PinStore {
                 let is_later = announced_pin(before) == Some(current)
                     || after.bundle_epoch_and_sequence() > record.min_position;
                 if !is_later {
+                    // A recreated cluster counts from the start. An agent without a cache notices it only here.
+                    if may_be_recreated {
+                        record.current = Some(announced);
+                        record.min_position = after.bundle_epoch_and_sequence();
+                    }
                     return Ok(());
                 }
             }

@@ -159,6 +159,21 @@ async fn a_new_pin_repairs_a_node_whatever_an_impostor_has_announced() {
 }
 
 #[tokio::test]
+async fn new_roots_move_an_unpinned_agent_without_a_cache_to_a_recreated_cluster() {
+    let [stolen, former, recreated] = &keys();
+    let mut node = Node::connected(stolen);
+    assert!(node.receives(former, &[stolen]) && node.accepts(former));
+    node.restart(None).await;
+    node.pins.record_new_roots();
+    assert!(!node.receives(stolen, &[]));
+    for _ in 0..2 {
+        assert!(node.receives(recreated, &[]));
+        assert_eq!(node.pins.pin(), Some(recreated.pin));
+        assert_eq!(node.pins.min_position(), (0, 0));
+    }
+}
+
+#[tokio::test]
 async fn a_cluster_that_signs_no_revocations_is_followed_only_forward() {
     let [old, new] = &keys();
     let mut node = Node::connected(old);
