@@ -1,7 +1,7 @@
 //! Stores what the agent knows about trust-domain keys.
 //!
 //! `trust-domain-keys.json` has the whole record. Release 0.5 rejects unknown fields, so the key in force is also written
-//! to its `trust-domain-key.json`, which is read only if the other file is missing or damaged.
+//! to its `trust-domain-key.json`, which is used only if the other file is missing or damaged.
 
 use std::{
     io,
@@ -76,10 +76,12 @@ impl PinFile {
                 }
             })
         };
+        let current_key = load(CURRENT_KEY_FILE);
         let (saved, record) = match load(RECORD_FILE) {
-            Ok(record) => (record.clone(), record),
+            Ok(record) if current_key.is_ok() => (record.clone(), record),
+            Ok(record) => (PinRecord::default(), record),
             Err(error) => {
-                let mut record = load(CURRENT_KEY_FILE).unwrap_or_default();
+                let mut record = current_key.unwrap_or_default();
                 // Release 0.5 accepted only the configured key. After damage, however, a configured pin that differs from
                 // the key in force is probably a stolen one, and must not count as a change.
                 record.configured = if error.kind() == io::ErrorKind::NotFound {
