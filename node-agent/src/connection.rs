@@ -7,7 +7,7 @@ use std::sync::{
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use mintmark_proto::{mintmark::agent::v1::agent_client::AgentClient, urgency::Urgency};
-use mintmark_runtime::network::Address;
+use mintmark_runtime::{grpc::NewTlsConnection, network::Address};
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, transport::Channel};
 
@@ -33,8 +33,7 @@ pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone, Debug)]
 pub struct Connection {
     pub channel: Channel,
-    /// Binds a proof to this connection.
-    pub tls_exporter: Option<[u8; 32]>,
+    pub tls: NewTlsConnection,
     /// The version of the agent's SVID when the connection was opened.
     pub svid_version: u64,
 }

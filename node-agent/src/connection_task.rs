@@ -93,6 +93,7 @@ impl ConnectionTask {
         let addresses = &updates.servers.addresses;
         let mut address_changes = addresses.watch();
         address_changes.mark_changed();
+        let mut bundle_changes = updates.trust.watch_bundle_changes();
         let mut driver = Driver {
             task: &self,
             updates,
@@ -112,6 +113,10 @@ impl ConnectionTask {
             let event = tokio::select! {
                 biased;
                 Ok(()) = address_changes.changed() => Event::Servers(addresses.by_affinity()),
+                Ok(()) = bundle_changes.changed() => {
+                    driver.close_untrusted_links();
+                    continue;
+                }
                 Some(command) = commands.recv() => driver.receive(command),
                 (link, outcome) = next_outcome(&mut driver.links) => driver.record(link, outcome),
                 () = sleep_until_or_forever(wake_at) => Event::Timer,
@@ -192,6 +197,23 @@ impl<'a> Driver<'a> {
             rejected.send_if_modified(|last| std::mem::replace(last, version) != version);
         }
         self.errors.insert(server, (failure, status));
+    }
+
+    /// A connection must not outlive the revocation of its server's authority, unless it delivered that revocation.
+    fn close_untrusted_links(&mut self) {
+        let (state, trusted) = (
+            self.updates.cache.current(),
+            self.updates.trust.current_authorities(),
+        );
+        let is_from_stream = state.cluster_authorities == Some(trusted);
+        let exempt = self.machine.stream_link().filter(|_| is_from_stream);
+        let untrusted = self.links.iter().filter_map(|(id, link)| {
+            let tls = &link.connection.as_ref()?.tls;
+            (exempt != Some(*id) && !self.task.connector.is_server(tls)).then_some(*id)
+        });
+        for link in Vec::from_iter(untrusted) {
+            self.step(Event::Failed(link, Failure::Dropped));
+        }
     }
 
     fn step(&mut self, event: Event<Address>) {

@@ -117,7 +117,7 @@ impl AgentSvidManager {
             agent_id: agent_id.clone(),
         };
         let nonce = client.get_resume_nonce(request).await?.into_inner().nonce;
-        let bound = connection.tls_exporter.ok_or_else(|| {
+        let bound = connection.tls.tls_exporter.ok_or_else(|| {
             Status::unavailable("cannot export keying material from the TLS connection")
         })?;
         let (signature, public_key_spki) = prove(last, &bound, &nonce, &key.csr)?;

@@ -230,6 +230,11 @@ impl<A: Clone + Eq> Machine<A> {
         Some((&stream.address, stream.health))
     }
 
+    #[must_use]
+    pub fn stream_link(&self) -> Option<LinkId> {
+        self.stream.as_ref().map(|stream| stream.link)
+    }
+
     /// Returns true if there is no stream, and all addresses have failed for longer than a server needs to restart.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {

@@ -52,6 +52,20 @@ pub struct Connector {
     pub unverified_tls: ClientTls,
 }
 
+impl Connector {
+    /// Verifies the certificate whose key the peer proved in the handshake. A valid statement does not authenticate the
+    /// peer, because anyone can relay one.
+    pub(super) fn is_server(&self, tls: &NewTlsConnection) -> bool {
+        let updates = &self.updates;
+        let (authorities, now) = (
+            updates.trust.current_authorities(),
+            updates.host.clock.now(),
+        );
+        let svid = authorities.verify(&tls.peer_certificates, now, Usage::Server);
+        svid.is_ok_and(|svid| svid.spiffe_id == SpiffeId::server_id(&updates.trust_domain))
+    }
+}
+
 pub struct Attempt<'a> {
     pub connector: &'a Connector,
     pub link: LinkId,
@@ -81,7 +95,7 @@ impl Attempt<'_> {
         }
         Ok(Connection {
             channel: handshake.channel,
-            tls_exporter: handshake.tls.tls_exporter,
+            tls: handshake.tls,
             svid_version: self.svid_version,
         })
     }
@@ -137,7 +151,7 @@ impl Attempt<'_> {
             let delay = delay.ok_or_else(|| without_further_statement(status.into()))?;
             tokio::time::sleep(delay.max(RETRY_FIRST)).await;
         };
-        let is_verified = self.is_server(&handshake.tls);
+        let is_verified = self.connector.is_server(&handshake.tls);
         match fetched {
             _ if is_verified && self.svid_version == 0 => Ok(Some(handshake)),
             // An outdated pin is not the cause while the bundle verifies the server.
@@ -145,18 +159,6 @@ impl Attempt<'_> {
             Ok(()) if bundle_changes.has_changed().unwrap_or(false) => Ok(None),
             Ok(()) => Err(self.still_untrusted(None)),
         }
-    }
-
-    /// Verifies the certificate whose key the peer proved in the handshake. A valid statement does not authenticate the
-    /// peer, because anyone can relay one.
-    fn is_server(&self, tls: &NewTlsConnection) -> bool {
-        let updates = &self.connector.updates;
-        let (authorities, now) = (
-            updates.trust.current_authorities(),
-            updates.host.clock.now(),
-        );
-        let svid = authorities.verify(&tls.peer_certificates, now, Usage::Server);
-        svid.is_ok_and(|svid| svid.spiffe_id == SpiffeId::server_id(&updates.trust_domain))
     }
 
     fn still_untrusted(&self, error: Option<StatementError>) -> LinkError {

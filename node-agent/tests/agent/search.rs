@@ -67,8 +67,8 @@ async fn a_search_costs_each_busy_server_one_handshake_and_finds_the_first_to_re
     own_connections.store(0, Ordering::SeqCst);
     bed.world.set_silent(true);
     other.set_silent(true);
-    // An attempt lasts ten seconds from the missed heartbeat.
-    sleep(Duration::from_secs(13)).await;
+    // An attempt lasts almost ten seconds from the missed heartbeat.
+    sleep(Duration::from_secs(12)).await;
     assert_eq!(own_connections.load(Ordering::SeqCst), 1);
     assert_eq!(other_connections.load(Ordering::SeqCst), 1);
 

@@ -59,7 +59,7 @@ impl<A: Clone + Eq> Machine<A> {
             if self.servers.len() == 1 || self.round_trip(best).is_some() {
                 return self.finish_round();
             }
-            self.stream.as_ref().map(|stream| stream.link)
+            self.stream_link()
         } else if self.is_preferred(best) {
             // The stream is moving there.
             return;
