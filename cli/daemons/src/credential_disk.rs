@@ -72,6 +72,10 @@ impl Disk for CredentialDisk {
         }
     }
 
+    fn read_credential(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.read(path)
+    }
+
     fn open_read(&self, path: &Path) -> io::Result<Box<dyn io::Read + Send>> {
         let Some((source, name)) = self.source(path) else {
             return self.0.open_read(path);
@@ -118,6 +122,7 @@ impl Disk for CredentialDisk {
     }
 
     delegate! {
+        check_writable(path: &Path) -> io::Result<()>;
         open_device(path: &Path) -> io::Result<Box<dyn Device>>;
         write_atomic(path: &Path, content: &[u8], mode: u32) -> io::Result<()>;
         create_atomic(path: &Path, content: &[u8], mode: u32) -> io::Result<()>;
