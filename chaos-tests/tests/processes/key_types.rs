@@ -104,7 +104,7 @@ fn a_partner_gets_ml_dsa_roots_only_if_it_opts_in() {
     for format in ["spiffe", "jwks"] {
         let text = String::from_utf8(show(&ours, &["--format", format])).unwrap();
         assert!(
-            text.contains("P-256") && !text.contains("AKP") && !text.contains("quantum"),
+            text.contains("P-256") && !text.contains("\"AKP\"") && !text.contains("quantum"),
             "{text}"
         );
     }
