@@ -52,6 +52,9 @@ impl Disk for StateFiles {
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         if self.is_state_file(path) {
             self.store(path, Content::Absent)
+        } else if path == self.cache_file {
+            self.check_not_displaced()?;
+            self.disk.remove_file(path)
         } else {
             self.disk.remove_file(path)
         }

@@ -2,6 +2,7 @@
 //!
 //! - Operations on a file are serialized, so a repair never overwrites newer content.
 //! - Reads return only content that was loaded or durably written.
+//! - Nothing is written once another agent is known to have taken over the data directory.
 //! - Files that the operator provides are never tracked, even if they are in a state directory.
 
 use std::{
@@ -61,6 +62,8 @@ pub(super) struct StateFiles {
     directories: Vec<PathBuf>,
     operator_files: Vec<PathBuf>,
     is_loading: AtomicBool,
+    /// Whether another agent locked the data directory after the original lock file was deleted.
+    is_displaced: AtomicBool,
     paths: Mutex<BTreeMap<PathBuf, PathState>>,
 }
 
@@ -75,6 +78,12 @@ impl Drop for DataDirLock {
         *self.0.lock.lock() = None;
     }
 }
+
+/// Stands in for the lock of a running agent until it is acquired again.
+#[derive(Debug)]
+struct ReleasedLock;
+
+impl DiskLock for ReleasedLock {}
 
 impl StateFiles {
     pub(super) fn new(disk: Arc<dyn Disk>, config: &Config) -> Self {
@@ -95,6 +104,7 @@ impl StateFiles {
             directories,
             operator_files,
             is_loading: AtomicBool::new(true),
+            is_displaced: AtomicBool::new(false),
             paths: Mutex::default(),
         }
     }
@@ -151,7 +161,7 @@ impl StateFiles {
             let _exclusive = io_lock.lock();
             self.with_state(path, |state| state.busy_since = Some(Instant::now()));
             self.changed.notify_one();
-            let result = operation();
+            let result = self.check_not_displaced().and_then(|()| operation());
             self.with_state(path, |state| {
                 state.busy_since = None;
                 state.error = result.as_ref().err().map(ToString::to_string);
@@ -218,14 +228,40 @@ impl StateFiles {
     fn repair_lock(&self, path: &Path) -> io::Result<()> {
         match self.disk.lock_exclusive(path) {
             Ok(new) => {
-                if let Some(held) = self.lock.lock().as_mut() {
-                    *held = new;
-                }
+                self.replace_lock(new);
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    fn replace_lock(&self, new: Box<dyn DiskLock>) {
+        if let Some(held) = self.lock.lock().as_mut() {
+            *held = new;
+        }
+    }
+
+    /// Checks that the lock file is locked by this agent and not by a successor, which only releasing it can show.
+    fn confirm_lock(&self) -> io::Result<()> {
+        self.replace_lock(Box::new(ReleasedLock));
+        match self.disk.lock_exclusive(&self.lock_file) {
+            Ok(new) => self.replace_lock(new),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.is_displaced.store(true, Ordering::Relaxed);
+            }
+            Err(error) => return Err(error),
+        }
+        self.check_not_displaced()
+    }
+
+    pub(super) fn check_not_displaced(&self) -> io::Result<()> {
+        if self.is_displaced.load(Ordering::Relaxed) {
+            return Err(io::Error::other(
+                "a newer agent has taken over the data directory, so stop the older one",
+            ));
+        }
+        Ok(())
     }
 
     fn repair_file(&self, path: &Path) -> io::Result<()> {
@@ -234,6 +270,7 @@ impl StateFiles {
             (None, Some(Content::Present { bytes, mode })) => {
                 let found = self.disk.read(path).map(SecretBytes::new);
                 if !found.is_ok_and(|found| found.expose() == bytes.expose()) {
+                    self.confirm_lock()?;
                     self.apply(path, Content::Present { bytes, mode })?;
                     tracing::warn!(path = %path.display(), "restored a missing or damaged file from memory");
                 }

@@ -124,3 +124,23 @@ async fn a_deleted_join_token_in_the_data_directory_is_not_restored() {
     assert_eq!(storage_problem(&agent).await, "");
     assert!(!token.exists());
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_files_of_an_agent_that_took_over_the_directory_are_not_overwritten() {
+    let bed = Bed::new().await;
+    let agent = restarted_agent(&bed).await;
+    let lock_file = bed.config.data_dir.join("lock");
+    let key = bed.config.keys_dir.join("agent.key");
+    fs::remove_file(&lock_file).unwrap();
+    let successor = bed.host().disk.lock_exclusive(&lock_file).unwrap();
+    fs::write(&key, "the successor's key").unwrap();
+    let problem = storage_problem(&agent).await;
+    assert!(problem.contains("taken over"), "{problem}");
+
+    // The successor must also be able to restart.
+    drop(successor);
+    assert!(storage_problem(&agent).await.contains("taken over"));
+    let _restarted = bed.host().disk.lock_exclusive(&lock_file).unwrap();
+    assert_eq!(fs::read(&key).unwrap(), b"the successor's key");
+    bed.first_x509().await.unwrap();
+}
