@@ -167,6 +167,7 @@ mod tests {
         reporter.record_response_size(7, GRPC_DEFAULT_BYTES_MAX);
         assert_eq!(beat(true), None);
 
+        let (log, _guard) = mintmark_runtime::testing::CapturedLog::start();
         clock.advance(Duration::from_secs(60));
         attestor.record(7, "the bus is down".to_owned());
         storage.send_replace(Some("the disk is full".to_owned()));
@@ -176,6 +177,7 @@ mod tests {
             Some(vec![Clock, Attestor, Storage, ResponseSize])
         );
         assert_eq!(beat(true), None);
+        assert_eq!((log.count(&["MM-2098"]), log.count(&["MM-2099"])), (1, 1));
 
         storage.send_replace(None);
         clock.set(Timestamp::from_unix_secs(1).saturating_add(OVERSIZED_REPORTED_FOR));

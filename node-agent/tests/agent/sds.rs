@@ -545,7 +545,7 @@ async fn what_one_connection_makes_the_agent_hold_is_bounded() {
         }
     };
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-    assert_eq!(open.len(), 8);
+    assert_eq!(open.len(), 16);
     let mut other = Envoy::open(&bed, talkative(1_000_000)).await;
     assert_eq!(names(&other.next().await.unwrap()), ["default"]);
 }
