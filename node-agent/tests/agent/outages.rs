@@ -240,10 +240,7 @@ async fn servers_that_finish_no_handshake_get_few_connections() {
                 let mut count = 0;
                 while let Ok(connection) = timeout_at(end, listener.accept()).await {
                     count += 1;
-                    tokio::spawn(async move {
-                        sleep(Duration::from_millis(hold_ms)).await;
-                        drop(connection);
-                    });
+                    tokio::spawn(close_after(connection, hold_ms));
                 }
                 count
             });
@@ -253,4 +250,8 @@ async fn servers_that_finish_no_handshake_get_few_connections() {
         assert!(expected.contains(&connections), "{hold_ms}: {connections}");
         agent.stop().await;
     }
+}
+
+async fn close_after<T>(_connection: T, millis: u64) {
+    sleep(Duration::from_millis(millis)).await;
 }
