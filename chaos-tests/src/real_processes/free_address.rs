@@ -11,10 +11,16 @@ use std::sync::atomic::{AtomicU8, Ordering};
 /// # Panics
 /// When there is none.
 pub fn free_address() -> SocketAddr {
+    let [address] = free_ports();
+    address
+}
+
+fn free_ports<const N: usize>() -> [SocketAddr; N] {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let address = Ipv4Addr::new(127, 0, 1, NEXT.fetch_add(1, Ordering::Relaxed));
-    let free = TcpListener::bind((address, 0)).expect("a loopback address has free ports");
-    free.local_addr().expect("a listener has an address")
+    let held = [(); N]
+        .map(|()| TcpListener::bind((address, 0)).expect("a loopback address has free ports"));
+    held.map(|listener| listener.local_addr().expect("a listener has an address"))
 }
 
 /// Two free ports of such an address, as a server needs them.
@@ -22,14 +28,7 @@ pub fn free_address() -> SocketAddr {
 /// # Panics
 /// When there are none.
 pub fn free_address_pair() -> [SocketAddr; 2] {
-    let first = free_address();
-    let held = TcpListener::bind(first).expect("it is free");
-    let second = TcpListener::bind((first.ip(), 0)).expect("it has more ports");
-    drop(held);
-    [
-        first,
-        second.local_addr().expect("a listener has an address"),
-    ]
+    free_ports()
 }
 
 /// Takes the addresses that the daemons of a directory are configured for, while none of them runs.
