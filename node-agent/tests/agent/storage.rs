@@ -89,6 +89,8 @@ async fn a_start_replaces_every_damaged_file_except_the_identity() {
     for file in &files {
         fs::write(file, "garbage").unwrap();
         let agent = bed.start().await;
+        // Unlike the fake, a real server starts every stream with an update.
+        bed.world.republish_bundle();
         wait_until_restored(&agent, file).await;
         wait_state(&agent, |state| state.svids.len() == 1).await;
         agent.stop().await;
