@@ -123,10 +123,13 @@ impl Simulation<'_> {
     ) -> Result<(), InvariantViolation> {
         let (since, (_, servers)) = (self.sim.elapsed(), self.members());
         self.world.lock().doctor_requested_at = None;
-        // The replacement of a compromised server's keys rightly remains a finding for minutes.
+        // The replacement of a compromised server's keys rightly remains a finding for minutes, and the simulated operators
+        // never rotate the secrets and API keys that it exposed.
         let was_compromised = self.dismissed.iter().any(|name| self.may_run_on(name));
-        let counts = |one: &Finding| counts(one) && !(was_compromised && one.id == "compromise");
-        // So does a pending request whose object has changed, which the simulated operators never withdraw.
+        let counts = |one: &Finding| {
+            counts(one) && !(was_compromised && (one.id == "compromise" || one.id == "exposed"))
+        };
+        // Nor do they withdraw a pending request whose object has changed.
         let counts = |one: &Finding| counts(one) && one.id != "requests";
         self.until(CLEARS, limit, |this| {
             this.renew_pins();
