@@ -153,6 +153,8 @@ codes! {
     NO_QUORUM = 1320;
     /// Too few of the remaining servers are reachable.
     QUORUM_AT_RISK = 1321;
+    /// The caller's role cannot be confirmed without a quorum.
+    ROLE_UNCONFIRMED = 1322;
     /// Nothing is issued until an operator confirms a restore.
     HELD = 1325;
     /// The backup failed.

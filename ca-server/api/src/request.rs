@@ -18,6 +18,7 @@ pub mod query_limiter;
 pub mod rate_limits;
 mod site_policy;
 pub mod stream_caller;
+mod unconfirmed_role;
 pub mod unrecorded_agent_svid;
 
 use std::time::Duration;
@@ -136,7 +137,11 @@ impl RequestGuard {
         let import = Import::from_metadata(metadata);
         let approval = approval::approval_headers(metadata);
         Box::pin(async move {
-            let (caller, permit) = self.permit_peer(info, action, consistency).await?;
+            let permitted = self.permit_peer(info.as_ref(), action, consistency).await;
+            let (caller, permit) = permitted.map_err(|error| match error {
+                ApiError::StaleState => self.stale_state_error(&self.peer(info.as_ref()), action),
+                error => error,
+            })?;
             let permit = match import {
                 Some(import) => self
                     .consensus
@@ -149,16 +154,16 @@ impl RequestGuard {
 
     async fn permit_peer(
         &self,
-        info: Option<ConnectionInfo>,
+        info: Option<&ConnectionInfo>,
         action: Action,
         consistency: Consistency,
     ) -> Result<(Caller, Permit), ApiError> {
-        let mut caller = self.peer(info.as_ref());
+        let mut caller = self.peer(info);
         let mut decided = mintmark_access::decide(&caller, action);
         if let Ok(permit) = &decided
             && self.catch_up(consistency, &caller, permit).await?
         {
-            caller = self.peer(info.as_ref());
+            caller = self.peer(info);
             decided = mintmark_access::decide(&caller, action);
         }
         if decided.as_ref().is_ok_and(Permit::is_granted_by_role)
@@ -167,7 +172,7 @@ impl RequestGuard {
                 .wait_for_state_within(ROLES_STALE_AFTER)
                 .await
         {
-            caller = self.peer(info.as_ref());
+            caller = self.peer(info);
             decided = mintmark_access::decide(&caller, action);
         }
         if decided
@@ -177,15 +182,13 @@ impl RequestGuard {
             if let Err(error) = self.confirm(&caller).await {
                 return self.refused(action, error).await;
             }
-            caller = self.peer(info.as_ref());
+            caller = self.peer(info);
             decided = mintmark_access::decide(&caller, action);
             let lost = decided.as_ref().err();
-            if let Some(lost) =
-                lost.and_then(|denied| self.unrecorded_agent_svid(info.as_ref(), denied))
-            {
+            if let Some(lost) = lost.and_then(|denied| self.unrecorded_agent_svid(info, denied)) {
                 match self.readmit_agent(lost).await {
                     Ok(true) => {
-                        caller = self.peer(info.as_ref());
+                        caller = self.peer(info);
                         decided = mintmark_access::decide(&caller, action);
                     }
                     Ok(false) => {}

@@ -162,6 +162,12 @@ pub enum ApiError {
     /// The response could be stale.
     #[error("this server has lost contact with the quorum")]
     StaleState,
+    /// The caller's role may have been revoked in a part of the cluster that this server cannot reach.
+    #[error(
+        "this server is running, but has lost contact with the quorum and cannot confirm your role{}",
+        super::unconfirmed_role::describe_unreachable(.unreachable_voters)
+    )]
+    RoleUnconfirmed { unreachable_voters: Vec<String> },
     /// Quorum is unavailable, and the change must not be deferred.
     #[error(
         "the operation requires a quorum, but these servers are unreachable: {unreachable_servers}. Nothing was \
@@ -271,6 +277,7 @@ impl ApiError {
             Self::PolicyFailed(_) => (code::POLICY_FAILED, GrpcCode::PermissionDenied),
             Self::RequestEnded { .. } => (code::REQUEST_ENDED, GrpcCode::Aborted),
             Self::StaleState => (code::STALE, GrpcCode::Unavailable),
+            Self::RoleUnconfirmed { .. } => (code::ROLE_UNCONFIRMED, GrpcCode::Unavailable),
             Self::NoQuorum { .. } => (code::NO_QUORUM, GrpcCode::Unavailable),
             Self::QuorumAtRisk { .. } => (code::QUORUM_AT_RISK, GrpcCode::FailedPrecondition),
             Self::NotReady(_) => (code::NOT_READY, GrpcCode::Unavailable),

@@ -1,8 +1,10 @@
 //! Operators on other machines who are kept out.
 
+use chaos_tests::real_processes::cluster::WAIT_MAX;
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::machine::Machine;
 use chaos_tests::real_processes::remote_user::{RemoteUser, invitation_arguments};
+use chaos_tests::real_processes::{init_cluster, wait};
 
 use crate::advice::advised_commands;
 
@@ -62,4 +64,59 @@ fn a_suspended_operator_and_one_without_a_role_or_a_key_come_back() {
     assert_eq!(next(&far, &list, "MM-3631"), ["mintmark login"]);
     far.json(&sign_in);
     far.json(&list);
+}
+
+#[test]
+fn a_signed_in_operator_learns_which_servers_the_quorum_lacks() {
+    let mut cluster = init_cluster::start_cluster(&["server-1", "server-2"]);
+    let server = crate::advice::machine(&cluster, "server-1");
+    server.runs("mintmark governance enable --who oidc:group:admins");
+    let invitation = cluster.run_json_until_success(None, &["context", "invite", "--name", "prod"]);
+    let [auditor, tenant] = ["auditor", "tenant --scope /team"].map(|role| {
+        let user = RemoteUser::create();
+        let file = user.home().join("key").display().to_string();
+        let key = cluster.run_json_until_success(
+            None,
+            &["key", "create", "tool", "--ttl", "1d", "--write", &file],
+        );
+        server.runs(&format!(
+            "mintmark grant create --who {} --role {role}",
+            key["selector"]
+        ));
+        user.json(&Vec::from_iter(
+            invitation["command"].as_str().unwrap().split(' ').skip(1),
+        ));
+        user.json(&["login", "--api-key-file", &file]);
+        user
+    });
+    cluster.kill("server-2");
+    // At first, the server can still confirm the role, and returns its ordinary status.
+    let report = wait::wait_until("doctor names the server", WAIT_MAX, || {
+        let report = String::from_utf8(auditor.run(&["doctor"]).stdout).unwrap();
+        report
+            .contains("fix: start the servers")
+            .then_some(report)
+    });
+    assert!(report.contains("it cannot reach server-2"), "{report}");
+    assert_eq!(
+        next(&auditor, &["cluster", "status"], "MM-1322")[0],
+        "mintmark doctor"
+    );
+    server.is_told("quorum", "critical");
+    for consistency in ["local", "linearizable"] {
+        let refused = tenant.run(&["entry", "list", "--consistency", consistency]);
+        let error = String::from_utf8(refused.stderr).unwrap();
+        assert!(
+            error.contains("MM-1322") && !error.contains("server-2"),
+            "{error}"
+        );
+    }
+    cluster.start("server-2");
+    wait::wait_until("the role works again", WAIT_MAX, || {
+        auditor
+            .run(&["cluster", "status"])
+            .status
+            .success()
+            .then_some(())
+    });
 }

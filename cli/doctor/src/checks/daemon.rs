@@ -2,6 +2,7 @@
 
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_proto::code;
 
 use crate::finding::{Finding, Severity};
 
@@ -28,6 +29,18 @@ pub fn failed_request_finding(failure: &Failure, restart: &str) -> Finding {
         return Finding::new("running", Severity::Info, what).fix(
             "ask an operator with the auditor, security or admin role to run `mintmark doctor`",
         );
+    }
+    // Servers before release 0.6 return the general code.
+    if [code::ROLE_UNCONFIRMED, code::STALE]
+        .iter()
+        .any(|code| reason.starts_with(&code.to_string()))
+    {
+        return Finding::new("quorum", Severity::Critical, reason)
+            .with_reason("without a quorum, nothing is issued and roles do not work; restarting this server does not help")
+            .fix(
+                "start the servers that it cannot reach, or restore the network between them. For all other checks, \
+                 run `mintmark doctor` as root on a server",
+            );
     }
     let what = format!("it is not responding: {reason}");
     Finding::new("running", Severity::Critical, what).fix(restart)
