@@ -16,22 +16,22 @@ use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::tls::{TlsConfigError, public_server_config, server_certificate_resolver};
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_records::federation::POST_QUANTUM_SUFFIX;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::{ConnectionInfo, HttpServer};
 use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use mintmark_runtime::network::ConnectionPeer;
 use mintmark_runtime::task::Tasks;
+use prost::Message as _;
 use rustls::server::ResolvesServerCert;
 use tokio::sync::mpsc;
 
 use super::endpoint_svid::EndpointSvid;
 use super::pollers::spawn_poll_recorder;
 use super::settings::{BundleEndpointConfig, FederationSettings};
+use crate::statement::{PIN_HEADER, SignStatement, StatementRequest, pin_for_partners};
 use crate::web_certificate::{WebCertificateOptions, spawn_web_certificate};
-
-/// Appended to the endpoint's path for the bundle with ML-DSA roots, which older partners would reject as a whole.
-const POST_QUANTUM_SUFFIX: &str = "/post-quantum";
 
 /// The handles that the endpoint needs.
 #[derive(Clone)]
@@ -41,6 +41,7 @@ pub struct BundleEndpointServer {
     pub own_svid: OwnSvid,
     pub job_failures: JobFailures,
     pub tasks: Tasks,
+    pub sign_statement: SignStatement,
     /// Returns true if this server has recently heard from a quorum.
     pub is_fresh: Arc<dyn Fn() -> bool + Send + Sync>,
 }
@@ -112,6 +113,10 @@ fn router(server: BundleEndpointServer, polls: mpsc::Sender<IpAddr>, url: &Endpo
     let path = path.map(|address| address.path().split('?').next().unwrap_or("/").to_owned());
     let path = path.unwrap_or_else(|_| "/".to_owned());
     Router::new().fallback(move |request: Request| async move {
+        let statement = StatementRequest::from_path(request.uri().path());
+        if let Some(statement) = statement.filter(|_| request.method() == Method::GET) {
+            return serve_statement(&server, statement).await;
+        }
         let Some(with_ml_dsa) = includes_ml_dsa(&path, request.uri().path()) else {
             return StatusCode::NOT_FOUND.into_response();
         };
@@ -122,10 +127,10 @@ fn router(server: BundleEndpointServer, polls: mpsc::Sender<IpAddr>, url: &Endpo
                     // shortly.
                     let _ = polls.try_send(address);
                 }
-                show(&server, with_ml_dsa)
+                serve_bundle(&server, with_ml_dsa)
             }
             // HEAD requests come from health checks, so they do not count as polls.
-            Method::HEAD => show(&server, with_ml_dsa),
+            Method::HEAD => serve_bundle(&server, with_ml_dsa),
             _ => {
                 let allowed = [(header::ALLOW, "GET, HEAD")];
                 (StatusCode::METHOD_NOT_ALLOWED, allowed).into_response()
@@ -152,8 +157,22 @@ fn client_address(request: &Request) -> Option<IpAddr> {
     }
 }
 
-fn show(server: &BundleEndpointServer, with_ml_dsa: bool) -> Response {
-    let bundle = server.consensus.read(|state| state.trust_bundle());
+async fn serve_statement(server: &BundleEndpointServer, request: StatementRequest) -> Response {
+    if let Some(refusal) = server.consensus.read(|state| request.refusal(state)) {
+        return refusal;
+    }
+    if (server.is_fresh)()
+        && let Some(signed) = (server.sign_statement)(request.nonce.to_vec()).await
+    {
+        return signed.encode_to_vec().into_response();
+    }
+    StatusCode::SERVICE_UNAVAILABLE.into_response()
+}
+
+fn serve_bundle(server: &BundleEndpointServer, with_ml_dsa: bool) -> Response {
+    let (bundle, pin) = server
+        .consensus
+        .read(|state| (state.trust_bundle(), pin_for_partners(state)));
     let bundle = bundle.filter(|bundle| !bundle.is_empty());
     match bundle {
         Some(bundle) if (server.is_fresh)() => {
@@ -165,7 +184,8 @@ fn show(server: &BundleEndpointServer, with_ml_dsa: bool) -> Response {
                 true => bundle.to_post_quantum_document(),
                 false => bundle.to_classical_document(),
             };
-            (headers, document).into_response()
+            let pin = pin.map(|pin| [(PIN_HEADER, hex::encode(pin))]);
+            (headers, pin, document).into_response()
         }
         _ => {
             let text = "This server may be out of date. Retry later, or use another server.\n";

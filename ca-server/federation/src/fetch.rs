@@ -1,6 +1,6 @@
 //! Fetches the bundle of another trust domain. `refresh` schedules fetches and stores the results.
 //!
-//! The endpoint and every redirect target are authenticated before the request is sent, using only the configured
+//! The endpoint and every redirect target are authenticated before the bundle is requested, using only the configured
 //! profile. Each fetch starts at the configured URL. Responses are limited in time and size, and a redirect to another
 //! host can never reach a private network.
 
@@ -12,14 +12,17 @@ use futures_util::future::BoxFuture;
 use http::{Response, header};
 use mintmark_identity::bundle::document::{DocumentError, SkippedKey};
 use mintmark_identity::bundle::{Bundle, BundleSet};
+use mintmark_identity::entropy::draw_bytes;
 use mintmark_identity::federation::{
     BundleEndpoint, EndpointProfile, EndpointUrl, EndpointUrlError,
 };
 use mintmark_identity::pem;
+use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::svid::x509::VerificationPolicy;
+use mintmark_identity::tls::unverified_client::unverified_client_config;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, tls_client_config};
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_proto::size_limits::BUNDLE_BYTES_MAX;
+use mintmark_proto::size_limits::{BUNDLE_BYTES_MAX, STATEMENT_BYTES_MAX};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
@@ -31,6 +34,7 @@ use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 
 use super::settings::FetchSettings;
+use super::statement::{StatementRequest, VerifiedResponse, announced_pin};
 
 /// Timeout per server, from connecting to the last byte of the response.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,6 +62,9 @@ pub enum FetchError {
     /// The request failed, or the server could not be authenticated.
     #[error(transparent)]
     Http(#[from] WebError),
+    /// The endpoint could not be authenticated, and proved that the pinned key is revoked.
+    #[error("the partner has revoked its trust-domain key")]
+    PinRevoked(#[source] WebError),
     /// The endpoint returned an unexpected HTTP status.
     #[error("{url} answers {status}, not with a bundle")]
     Status {
@@ -92,13 +99,15 @@ pub struct FetchedBundle {
     pub skipped_keys: Vec<String>,
     /// The redirect targets, in order.
     pub redirects: Vec<EndpointUrl>,
+    /// The pin that a Mintmark endpoint announced.
+    pub pin: Option<TrustDomainKeyPin>,
 }
 
 /// How an endpoint and its redirect targets are authenticated.
 enum EndpointTrust {
     /// The CAs for the `https_web` profile, or `None` if only the system roots are trusted.
     Web(Option<Vec<CertificateDer<'static>>>),
-    Spiffe(Arc<ClientConfig>),
+    Tls(Arc<ClientConfig>),
 }
 
 /// A client for bundle endpoints.
@@ -125,13 +134,14 @@ impl BundleFetcher {
             let mut url = endpoint.url.clone();
             let mut redirects = Vec::new();
             loop {
-                let answer = self.ask(endpoint, &url, &trust).await?;
+                let answer = self.get(endpoint, &url, &trust, BUNDLE_BYTES_MAX).await?;
                 let Some(location) = location(&answer) else {
                     let (bundle, skipped) = read_bundle(trust_domain, &url, &answer)?;
                     return Ok(FetchedBundle {
                         bundle,
                         skipped_keys: describe_skipped_keys(&skipped),
                         redirects,
+                        pin: announced_pin(answer.headers()),
                     });
                 };
                 if !self.settings.allows_redirects {
@@ -145,6 +155,46 @@ impl BundleFetcher {
                 redirects.push(url.clone());
             }
         })
+    }
+
+    /// Fetches the successor of the `stored` bundle. If that bundle no longer authenticates the endpoint, a statement
+    /// from the pinned key does.
+    ///
+    /// # Errors
+    /// See [`FetchError`].
+    pub fn fetch_with_pin<'a>(
+        &'a self,
+        endpoint: &'a BundleEndpoint,
+        stored: &'a Arc<Bundle>,
+        pin: TrustDomainKeyPin,
+    ) -> BoxFuture<'a, Result<FetchedBundle, FetchError>> {
+        Box::pin(async move {
+            let fetch = |trusted| self.fetch(&stored.trust_domain, endpoint, Some(trusted));
+            let error = match fetch(Arc::clone(stored)).await {
+                Err(FetchError::Http(error)) if !error.is_temporary() => error,
+                fetched => return fetched,
+            };
+            match self.fetch_statement(endpoint, stored, pin).await {
+                Some(VerifiedResponse::CurrentBundle(current)) => fetch(current).await,
+                Some(VerifiedResponse::KeyRevoked) => Err(FetchError::PinRevoked(error)),
+                None => Err(error.into()),
+            }
+        })
+    }
+
+    async fn fetch_statement(
+        &self,
+        endpoint: &BundleEndpoint,
+        stored: &Bundle,
+        pin: TrustDomainKeyPin,
+    ) -> Option<VerifiedResponse> {
+        let nonce = draw_bytes(&*self.host.entropy);
+        let request = StatementRequest { pin, nonce };
+        let url = endpoint.url.resolve_redirect(&request.path()).ok()?;
+        let tls = unverified_client_config(Arc::clone(&self.host.clock)).ok()?;
+        let trust = EndpointTrust::Tls(Arc::new(tls));
+        let response = self.get(endpoint, &url, &trust, STATEMENT_BYTES_MAX).await;
+        request.verify(&response.ok()?, stored)
     }
 
     fn trust(
@@ -183,16 +233,17 @@ impl BundleFetcher {
                 };
                 let config =
                     tls_client_config(clock, policy).map_err(|error| unable(error.into()))?;
-                Ok(EndpointTrust::Spiffe(Arc::new(config)))
+                Ok(EndpointTrust::Tls(Arc::new(config)))
             }
         }
     }
 
-    async fn ask(
+    async fn get(
         &self,
         endpoint: &BundleEndpoint,
         url: &EndpointUrl,
         trust: &EndpointTrust,
+        response_bytes_max: usize,
     ) -> Result<Response<Bytes>, FetchError> {
         let unable = |source: BoxError| FetchError::ClientSetup {
             url: url.clone(),
@@ -208,12 +259,12 @@ impl BundleFetcher {
         let web = WebClient {
             host: self.host.clone(),
             timeout: TIMEOUT,
-            response_bytes_max: BUNDLE_BYTES_MAX,
+            response_bytes_max,
         };
         let request = web.get_request(&address)?.public_only(!allows_private);
         let request = match trust {
             EndpointTrust::Web(roots) => request.roots(roots.clone()),
-            EndpointTrust::Spiffe(config) => request.tls_config(Arc::clone(config)),
+            EndpointTrust::Tls(config) => request.tls_config(Arc::clone(config)),
         };
         // `refresh` retries with its own backoff.
         Ok(request.retries(Retries::NONE).send().await?)

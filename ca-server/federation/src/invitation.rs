@@ -10,6 +10,8 @@ use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_proto::mintmark::federation::v1::Invitation;
 use mintmark_state::State;
 
+use crate::statement::pin_for_partners;
+
 /// Returns the invitation for this endpoint, or `None` if there is no authority yet.
 #[must_use]
 pub fn build_invitation(state: &State, endpoint: &BundleEndpoint) -> Option<Invitation> {
@@ -33,6 +35,7 @@ pub fn build_invitation(state: &State, endpoint: &BundleEndpoint) -> Option<Invi
     Some(Invitation {
         authorities: authorities.collect(),
         valid_until_ms: ends.max().map_or(0, Timestamp::unix_millis),
+        pin: pin_for_partners(state).map(Vec::from).unwrap_or_default(),
         ..invitation
     })
 }

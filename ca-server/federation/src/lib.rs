@@ -17,6 +17,7 @@ pub mod invitation;
 mod pollers;
 pub mod refresh;
 pub mod settings;
+pub mod statement;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod web_certificate;

@@ -16,13 +16,16 @@ use mintmark_identity::clock::Clock;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::federation::{BundleEndpoint, BundleFreshness, next_fetch_delay};
+use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::raft::v1::{Actor, RecordBundleFetch, Refusal, command};
 use mintmark_runtime::backoff::random_fraction;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::renewal_timer::RenewalTimer;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-use mintmark_state::{FORMAT_GUARDS, FORMAT_POST_QUANTUM, State, limit_skipped_keys};
+use mintmark_state::{
+    FORMAT_GUARDS, FORMAT_PARTNER_PINS, FORMAT_POST_QUANTUM, State, limit_skipped_keys,
+};
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 
@@ -74,6 +77,8 @@ struct FetchTarget {
     /// The recorded skipped keys, or `None` if the cluster's format cannot record them.
     skipped_keys: Option<Vec<String>>,
     can_store_ml_dsa: bool,
+    pin: Option<TrustDomainKeyPin>,
+    can_store_pin: bool,
 }
 
 impl FetchTarget {
@@ -98,7 +103,16 @@ impl FetchTarget {
             skipped_keys: (state.format_version() >= FORMAT_GUARDS)
                 .then(|| record.skipped_keys.clone()),
             can_store_ml_dsa: state.format_version() >= FORMAT_POST_QUANTUM,
+            pin: known.pin(),
+            can_store_pin: state.format_version() >= FORMAT_PARTNER_PINS
+                && known.is_self_authenticating(),
         })
+    }
+
+    /// Returns the pin to record, if it has changed. A pin that the endpoint no longer announces is removed.
+    fn pin_change(&self, fetched: &FetchedBundle) -> Option<Vec<u8>> {
+        (self.can_store_pin && fetched.pin != self.pin)
+            .then(|| fetched.pin.map(Vec::from).unwrap_or_default())
     }
 }
 
@@ -122,21 +136,17 @@ impl BundleRefresher {
             let target = |state: &State| FetchTarget::from_state(state, trust_domain);
             let target = self.consensus.read(target);
             let target = target.ok_or_else(|| RefreshError::NoEndpoint(trust_domain.clone()))?;
-            let fetched = self
-                .fetcher
-                .fetch(
-                    trust_domain,
-                    &target.endpoint,
-                    target.endpoint_trust_bundle.clone(),
-                )
-                .await;
-            let outcome = match fetched {
+            let (fetcher, endpoint) = (&self.fetcher, &target.endpoint);
+            let fetching = match target.known.as_ref().zip(target.pin) {
+                Some((stored, pin)) => fetcher.fetch_with_pin(endpoint, stored, pin),
+                None => fetcher.fetch(trust_domain, endpoint, target.endpoint_trust_bundle.clone()),
+            };
+            let outcome = match fetching.await {
                 Ok(fetched) => self.take(&target, &fetched).await,
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = &outcome {
-                self.record_problem(&target, describe_with_causes(error))
-                    .await;
+                self.record_problem(&target, error).await;
             }
             outcome
         })
@@ -163,10 +173,15 @@ impl BundleRefresher {
         };
         let recorded_keys = target.skipped_keys.as_ref();
         let skips_other_keys = recorded_keys.is_some_and(|keys| *keys != fetched.skipped_keys);
+        let pin = target.pin_change(fetched);
         let document = match BundleFreshness::compare(known, bundle) {
             BundleFreshness::Same => {
                 let age = self.fetcher.host.clock.now().since(target.fetched_at);
-                if target.problem.is_empty() && !skips_other_keys && age < RECORD_PERIOD {
+                if target.problem.is_empty()
+                    && !skips_other_keys
+                    && pin.is_none()
+                    && age < RECORD_PERIOD
+                {
                     return Ok(());
                 }
                 Vec::new()
@@ -195,6 +210,7 @@ impl BundleRefresher {
                 trust_domain: trust_domain.to_string(),
                 revision: target.revision,
                 bundle: document,
+                pin,
                 redirects: fetched.redirects.iter().map(ToString::to_string).collect(),
                 skipped_keys: recorded_keys.map_or_else(Vec::new, |_| fetched.skipped_keys.clone()),
                 ..RecordBundleFetch::default()
@@ -224,8 +240,10 @@ impl BundleRefresher {
         }
     }
 
-    async fn record_problem(&self, target: &FetchTarget, problem: String) {
-        if problem == target.problem {
+    async fn record_problem(&self, target: &FetchTarget, error: &RefreshError) {
+        let problem = describe_with_causes(error);
+        let is_pin_revoked = matches!(error, RefreshError::Fetch(FetchError::PinRevoked(_)));
+        if problem == target.problem && !is_pin_revoked {
             return;
         }
         let trust_domain = &target.trust_domain;
@@ -237,6 +255,7 @@ impl BundleRefresher {
             trust_domain: trust_domain.to_string(),
             revision: target.revision,
             problem,
+            pin: is_pin_revoked.then(Vec::new),
             ..RecordBundleFetch::default()
         };
         if let Err(error) = self.record(failed).await {

@@ -410,15 +410,7 @@ fn serve_clients(
     let stopped = serving.cancellation_token().cancelled_owned();
     let report = async move |is_ready| health.set_serving(is_ready).await;
     serving.spawn("health", readiness.clone().report_changes(stopped, report));
-    let guard = server.guard.clone();
-    let endpoint_server = BundleEndpointServer {
-        host: host.clone(),
-        consensus: server.consensus.clone(),
-        own_svid: server.own_svid.clone(),
-        job_failures: server.job_failures.clone(),
-        tasks: serving.clone(),
-        is_fresh: Arc::new(move || guard.check_fresh().is_ok()),
-    };
+    let endpoint_server = bundle_endpoint_server(server, serving);
     let enabled = federation.bundle_endpoint.as_ref().zip(endpoint);
     let bundle_endpoint =
         enabled.map(|(settings, endpoint)| endpoint_server.start(settings, &endpoint.url));
@@ -434,4 +426,21 @@ fn serve_clients(
     };
     listeners.serve(options, serving);
     Ok(())
+}
+
+fn bundle_endpoint_server(server: &Components, serving: &Tasks) -> BundleEndpointServer {
+    let (guard, statements) = (server.guard.clone(), server.signer.statements.clone());
+    BundleEndpointServer {
+        host: server.host.clone(),
+        consensus: server.consensus.clone(),
+        own_svid: server.own_svid.clone(),
+        job_failures: server.job_failures.clone(),
+        tasks: serving.clone(),
+        // Callers are unauthenticated, so they share signatures.
+        sign_statement: Arc::new(move |nonce| {
+            let statements = statements.clone();
+            Box::pin(async move { statements.sign_in_batch(nonce).await.ok() })
+        }),
+        is_fresh: Arc::new(move || guard.check_fresh().is_ok()),
+    }
 }

@@ -15,6 +15,7 @@ use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::federation::{BundleEndpoint, BundleFreshness, EndpointProfile};
+use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::audit::v1::{FederationChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
@@ -28,9 +29,11 @@ pub use mintmark_records::federation::limit_skipped_keys;
 use sha2::{Digest as _, Sha256};
 
 use crate::State;
-use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::event::{Event, StatePosition};
-use crate::core::format::{FORMAT_GUARDS, FORMAT_LARGE_BUNDLES, FORMAT_RELEASE_0_3};
+use crate::core::format::{
+    FORMAT_GUARDS, FORMAT_LARGE_BUNDLES, FORMAT_PARTNER_PINS, FORMAT_RELEASE_0_3,
+};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::federation::partner_authorities::authority_hashes;
 
@@ -134,6 +137,18 @@ impl FederatedTrustDomain {
     #[must_use]
     pub fn supersedes(&self, offered: &Bundle) -> bool {
         offered.sequence < self.bundle().and_then(|bundle| bundle.sequence)
+    }
+
+    /// Returns true if the partner's own authorities authenticate its endpoint. Only then does it have a pin.
+    #[must_use]
+    pub fn is_self_authenticating(&self) -> bool {
+        self.endpoint_domain() == Some(&self.trust_domain)
+    }
+
+    /// Returns the pin of the partner's trust-domain key.
+    #[must_use]
+    pub fn pin(&self) -> Option<TrustDomainKeyPin> {
+        self.record.pin.as_slice().try_into().ok()
     }
 
     /// Returns the full stored record.
@@ -286,6 +301,7 @@ impl State {
         let endpoint = body.endpoint.as_ref().map(BundleEndpoint::try_from);
         let endpoint = endpoint.transpose();
         let endpoint = endpoint.map_err(|error| CommandRefusal::invalid(error.full_message()))?;
+        self.check_partner_pin(&body.pin)?;
         let domains = &self.federation;
         domains.check_condition(&domain, body.condition())?;
         domains.check_manager(&domain, &body.managed_by)?;
@@ -326,6 +342,12 @@ impl State {
         // A custom resource always contains its initial bundle, and resends it whenever its endpoint changes.
         let keeps_newer = !body.managed_by.is_empty() && self.format_version() >= FORMAT_GUARDS;
         let bundle = bundle.filter(|bundle| !(keeps_newer && next.supersedes(&bundle.stored)));
+        if !next.is_self_authenticating() {
+            next.record.pin.clear();
+        } else if bundle.is_some() {
+            // The previous pin could bring back the authorities that this bundle replaces.
+            next.record.pin.clone_from(&body.pin);
+        }
         if bundle.is_some() && next.record.bundle != body.bundle {
             next.bundle = bundle;
             next.record.skipped_keys.clear();
@@ -338,6 +360,14 @@ impl State {
         self.federation.by_name.insert(domain, next);
         self.append_leaf(context, leaf);
         Ok(CommandResult::default())
+    }
+
+    fn check_partner_pin(&self, pin: &[u8]) -> Decision<()> {
+        if !pin.is_empty() {
+            self.check_format(FORMAT_PARTNER_PINS)?;
+            parse_sha256("pin", pin)?;
+        }
+        Ok(())
     }
 
     fn next_federation_revision(
@@ -394,7 +424,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Appends a leaf only if the bundle has changed.
+    /// Appends a leaf only if the bundle or the pin has changed.
     fn record_bundle_fetch(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -412,12 +442,16 @@ impl State {
         };
         let mut next = known.clone();
         let record = &mut next.record;
+        if let Some(pin) = &body.pin {
+            self.check_partner_pin(pin)?;
+            record.pin.clone_from(pin);
+        }
         if !body.problem.is_empty() {
             record.problem = body.problem.chars().take(PROBLEM_MAX).collect();
             if record.failing_since_ms == 0 {
                 record.failing_since_ms = context.now.unix_millis();
             }
-            self.federation.by_name.insert(domain, next);
+            self.store_fetch_result(context, next, body);
             return Ok(CommandResult::default());
         }
         record.problem.clear();
@@ -444,12 +478,30 @@ impl State {
             record.bundle_changed_at_ms = context.now.unix_millis();
             next.bundle = Some(bundle);
             context.emit(Event::FederatedBundleChanged(domain.clone()));
+        }
+        self.store_fetch_result(context, next, body);
+        Ok(CommandResult::default())
+    }
+
+    fn store_fetch_result(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        next: FederatedTrustDomain,
+        body: &RecordBundleFetch,
+    ) {
+        let is_changed = self
+            .federated_domain(&next.trust_domain)
+            .is_some_and(|known| {
+                known.record.bundle != next.record.bundle || known.pin() != next.pin()
+            });
+        if is_changed {
             let (format, action) = (self.format_version(), "federation.refresh");
             let leaf = federation_leaf(context, format, action, &next, &body.redirects);
             self.append_leaf(context, leaf);
         }
-        self.federation.by_name.insert(domain, next);
-        Ok(CommandResult::default())
+        self.federation
+            .by_name
+            .insert(next.trust_domain.clone(), next);
     }
 }
 
@@ -478,6 +530,9 @@ fn federation_leaf(
     };
     Leaf {
         federation: Some(change),
+        reason: domain
+            .pin()
+            .map_or_else(String::new, |pin| format!("pin {}", hex::encode(pin))),
         ..leaf_with_subject(context, action, domain.trust_domain.to_string())
     }
 }

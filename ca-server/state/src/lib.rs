@@ -2,7 +2,7 @@
 //!
 //! - [`State::apply`] is deterministic. It does not use clocks, randomness, I/O or private keys, so the same commands
 //!   produce the same state on every server.
-//! - Command time never decreases.
+//! - Command time never decreases within an epoch.
 //! - Every audited decision appends a leaf to the audit log's Merkle tree. The tree's size and root hash are part of
 //!   the state.
 //!
@@ -89,8 +89,8 @@ pub use core::format::{
     FORMAT_COMPACT_AUDIT_LOG, FORMAT_ENTRY_OWNERS, FORMAT_EPOCHS, FORMAT_FIRST,
     FORMAT_FUTURE_NODES, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_KEY_REVOCATIONS,
     FORMAT_KUBERNETES_CLUSTERS, FORMAT_MACHINE_BANS, FORMAT_MESH_PROXIES, FORMAT_NEWEST,
-    FORMAT_NON_VOTERS, FORMAT_OFFLINE_CA, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3,
-    FORMAT_ROTATION_DEADLINES, FORMAT_TOKENLESS_JOINS, FORMAT_WITNESSES,
+    FORMAT_NON_VOTERS, FORMAT_OFFLINE_CA, FORMAT_PARTNER_PINS, FORMAT_POST_QUANTUM,
+    FORMAT_RELEASE_0_3, FORMAT_ROTATION_DEADLINES, FORMAT_TOKENLESS_JOINS, FORMAT_WITNESSES,
 };
 pub use core::refusals::{newer_format_needed_message, refusal_code};
 pub use core::snapshot::SnapshotError;
@@ -418,7 +418,7 @@ impl State {
         self.fingerprints.last_until(position).copied()
     }
 
-    /// Returns the latest timestamp of any applied command. The value never decreases.
+    /// Returns the latest timestamp of any applied command. Only a new epoch can lower it.
     #[must_use]
     pub fn last_command_time(&self) -> Timestamp {
         self.now

@@ -20,6 +20,7 @@ mod largest_bundle;
 mod limits;
 mod nodes;
 mod operators;
+mod partners;
 mod returning;
 mod servers;
 mod stale;

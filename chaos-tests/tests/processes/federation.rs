@@ -12,7 +12,7 @@ use chaos_tests::real_processes::partners::{PATIENCE, finding};
 use chaos_tests::real_processes::wait;
 
 #[test]
-fn a_taint_names_the_partners_and_a_new_invitation_reconnects_them() {
+fn a_partner_that_missed_a_rotation_needs_a_new_invitation_only_without_the_pin() {
     let ours = DevCluster::start(&["--trust-domain", "ours.test"]);
     let partner = DevCluster::start(&["--trust-domain", "partner.test"]);
     let accept_as_data = |guest: &DevCluster, host: &DevCluster, name: &str| {
@@ -34,6 +34,8 @@ fn a_taint_names_the_partners_and_a_new_invitation_reconnects_them() {
     let absent = DevCluster::start_in(folder.path(), &["--trust-domain", "absent.test"]);
     accept_as_data(&absent, &ours, "ours.test");
     absent.stop();
+    let outdated = folder.path().join("outdated.pem");
+    std::fs::write(&outdated, ours.run(&["bundle", "show"]).stdout).unwrap();
     let listed = ours.json(&["authority", "list"]);
     let mut authorities = listed.as_array().unwrap().iter();
     let active = authorities.find(|one| one["kind"] == "x509" && one["state"] == "active");
@@ -50,6 +52,30 @@ fn a_taint_names_the_partners_and_a_new_invitation_reconnects_them() {
     });
 
     let absent = DevCluster::start_in(folder.path(), &[]);
+    wait::wait_until("the pin authenticates the endpoint", PATIENCE, || {
+        let refreshed = absent.run(&["federation", "refresh", "ours.test"]);
+        refreshed.status.success().then_some(())
+    });
+    // The invitation predates the rotation, so only its pin can authenticate the endpoint.
+    let invitation = absent.directory().join("invitation.txt");
+    absent.json(&["federation", "delete", "ours.test"]);
+    let create = [
+        "federation",
+        "create",
+        "ours.test",
+        "--invitation",
+        invitation.to_str().unwrap(),
+    ];
+    assert_eq!(absent.json(&create)["state"], "ok");
+
+    // A bundle from an operator replaces the pin.
+    absent.json(&[
+        "federation",
+        "update",
+        "ours.test",
+        "--bundle",
+        outdated.to_str().unwrap(),
+    ]);
     let found = wait::wait_until("the partner is cut off", PATIENCE, || {
         finding(&absent, "federation").filter(|found| found["severity"] == "warning")
     });

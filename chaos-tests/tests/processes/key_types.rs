@@ -133,6 +133,9 @@ fn a_partner_gets_ml_dsa_roots_only_if_it_opts_in() {
         "ok"
     );
     assert_eq!(stored("ours.test"), BOTH);
+    let invitation = ours.run(&["federation", "invite"]).stdout;
+    assert_eq!(create("ours.test", "--invitation", invitation)["url"], url);
+    assert_eq!(stored("ours.test"), BOTH);
     for format in ["pem", "spiffe"] {
         let domain = format!("{format}.test");
         create(

@@ -8,10 +8,12 @@ use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::pagination::fetch_all;
+use mintmark_client::shell::quote;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use mintmark_proto::mintmark::federation::v1::federation_client::FederationClient;
 use mintmark_proto::mintmark::state::v1::BundlePoller;
+use mintmark_records::federation::post_quantum_url;
 use mintmark_runtime::config::closest_word;
 use tonic::transport::Channel;
 
@@ -81,6 +83,34 @@ pub fn warn_about_unknown_domains<'a>(names: impl Iterator<Item = &'a String>, k
             suggestion(name, known)
         ));
     }
+}
+
+/// Returns the command or instruction that obtains a partner's ML-DSA roots.
+pub fn missing_ml_dsa_fix(domain: &wire::Domain) -> String {
+    let name = &domain.trust_domain;
+    match domain
+        .endpoint
+        .as_ref()
+        .and_then(|one| post_quantum_url(&one.url))
+    {
+        Some(url) => format!(
+            "mintmark federation update {name} --url {} # if it runs Mintmark with --pq full",
+            quote(&url)
+        ),
+        None => format!("ask the operators of {name} for a bundle with ML-DSA roots"),
+    }
+}
+
+/// Returns the warning for ML-DSA entries that federate with this trust domain, if its bundle has no ML-DSA root.
+pub fn missing_ml_dsa_warning(domain: &wire::Domain) -> Option<String> {
+    domain.lacks_ml_dsa_root.then(|| {
+        format!(
+            "the bundle of {} has no ML-DSA root, so workloads cannot verify its ML-DSA SVIDs, and those that require \
+             post-quantum receive none of its roots. To fix this: {}",
+            domain.trust_domain,
+            missing_ml_dsa_fix(domain)
+        )
+    })
 }
 
 /// Warns about SPIFFE IDs from other trust domains. Used for searches that only cover the cluster's own trust domain.

@@ -46,6 +46,7 @@ const CLUSTER_FINDING_IDS: &[&str] = &[
     "issuer",
     "jwt-svids",
     "federation",
+    "federation-pq",
     "entry-ttls",
     "entry-names",
     "requests",

@@ -109,8 +109,8 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
             let known = list_domains(channel.clone(), Consistency::Linearizable).await;
             let mut known = known.unwrap_or_default().into_iter();
             let before = known.find(|domain| domain.trust_domain == name.as_str());
-            let has_endpoint = before.as_ref().is_some_and(|one| one.endpoint.is_some());
-            let warnings = accept::run(&args, has_endpoint, channel.clone(), context).await?;
+            let endpoint = before.as_ref().and_then(|one| one.endpoint.as_ref());
+            let warnings = accept::run(&args, endpoint, channel.clone(), context).await?;
             show_change(channel, name, before.as_ref(), warnings, context).await
         }
         FederationCommand::Update(args) => update(args, channel, context).await,
@@ -145,10 +145,10 @@ async fn update(args: UpdateArgs, channel: Channel, context: &Context) -> Result
     let name = &args.trust_domain.clone();
     let before = find(channel.clone(), name, Consistency::Linearizable).await?;
     let args = args.merge(before.endpoint.as_ref())?;
-    let has_endpoint = before.endpoint.is_some();
-    let mut warnings = accept::run(&args, has_endpoint, channel.clone(), context).await?;
+    let endpoint = before.endpoint.as_ref();
+    let mut warnings = accept::run(&args, endpoint, channel.clone(), context).await?;
     // Any change clears the recorded failure, so a failing endpoint would appear healthy until the next fetch.
-    if args.is_bundle_only() && has_endpoint {
+    if args.is_bundle_only() && endpoint.is_some() {
         let refreshed = accept::refresh(&mut TrustDomainClient::new(channel.clone()), name).await;
         if let Err(failure) = refreshed {
             let warning = format!(

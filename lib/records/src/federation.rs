@@ -1,4 +1,12 @@
-//! Limits on the stored result of fetching another trust domain's bundle.
+//! Conventions for the URLs of bundle endpoints, and limits on the stored result of a fetch.
+
+use hex::FromHex as _;
+use mintmark_identity::statement::TrustDomainKeyPin;
+
+/// Appended to the endpoint's path for the bundle with ML-DSA roots, which older partners would reject as a whole.
+pub const POST_QUANTUM_SUFFIX: &str = "/post-quantum";
+/// An invitation carries the pin in the URL's fragment, which earlier releases ignore.
+const PIN_FRAGMENT: &str = "#pin=";
 
 /// Maximum length of a stored fetch error.
 pub const PROBLEM_MAX: usize = 300;
@@ -18,4 +26,27 @@ pub fn limit_skipped_keys(skipped_keys: &[String]) -> Vec<String> {
         .iter()
         .map(|key| key.chars().take(PROBLEM_MAX).collect());
     named.chain(more).collect()
+}
+
+/// Appends the pin of a trust-domain key, unless it is empty.
+#[must_use]
+pub fn url_with_pin(url: &str, pin: &[u8]) -> String {
+    if pin.is_empty() {
+        return url.to_owned();
+    }
+    format!("{url}{PIN_FRAGMENT}{}", hex::encode(pin))
+}
+
+/// Returns the pin that [`url_with_pin`] appended.
+#[must_use]
+pub fn pin_in_url(url: &str) -> Option<TrustDomainKeyPin> {
+    TrustDomainKeyPin::from_hex(url.split_once(PIN_FRAGMENT)?.1).ok()
+}
+
+/// Returns the URL at which a Mintmark endpoint also serves its ML-DSA roots, or `None` if this is that URL.
+#[must_use]
+pub fn post_quantum_url(url: &str) -> Option<String> {
+    let (base, query) = url.split_at_checked(url.find('?').unwrap_or(url.len()))?;
+    (!base.ends_with(POST_QUANTUM_SUFFIX))
+        .then(|| format!("{}{POST_QUANTUM_SUFFIX}{query}", base.trim_end_matches('/')))
 }

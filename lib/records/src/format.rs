@@ -81,6 +81,10 @@ pub const FORMAT_FUTURE_NODES: u32 = 8;
 
 /// First format in which federations and approval requests accept a bundle as large as the cluster's own can be.
 pub const FORMAT_LARGE_BUNDLES: u32 = 9;
+/// First format in which a new epoch can set cluster time back.
+pub const FORMAT_TIME_RESET: u32 = 9;
+/// First format in which a federation stores the pin of the partner's trust-domain key.
+pub const FORMAT_PARTNER_PINS: u32 = 9;
 /// First format in which the audit event of every server token differs from that of a node's token.
 pub const FORMAT_SERVER_TOKEN_EVENTS: u32 = 9;
 /// First format in which a replaced trust-domain key signs its own revocation, and in which a compromise voids join

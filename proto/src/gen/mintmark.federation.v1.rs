@@ -13,6 +13,9 @@ pub struct Invitation {
     /// the latest expiry of these certificates; 0: no expiry
     #[prost(int64, tag = "4")]
     pub valid_until_ms: i64,
+    /// of the trust-domain key, for profile https_spiffe; empty while the key is being replaced
+    #[prost(bytes = "vec", tag = "5")]
+    pub pin: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListDomainsRequest {
@@ -89,6 +92,18 @@ pub struct Domain {
     /// set if none of its X.509 authorities is currently valid
     #[prost(string, tag = "13")]
     pub expiry_problem: ::prost::alloc::string::String,
+    /// of its trust-domain key; empty: none is known
+    #[prost(bytes = "vec", tag = "14")]
+    pub pin: ::prost::alloc::vec::Vec<u8>,
+    /// it has a bundle, but no ML-DSA root
+    #[prost(bool, tag = "15")]
+    pub lacks_ml_dsa_root: bool,
+    /// those of `entries` that have ML-DSA keys
+    #[prost(uint64, tag = "16")]
+    pub ml_dsa_entries: u64,
+    /// those of `entries` whose workloads receive only ML-DSA roots
+    #[prost(uint64, tag = "17")]
+    pub post_quantum_only_entries: u64,
 }
 /// Generated client implementation.
 #[cfg(feature = "services")]

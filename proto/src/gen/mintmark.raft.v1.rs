@@ -74,6 +74,9 @@ pub struct PutFederation {
     pub bundle: ::prost::alloc::vec::Vec<u8>,
     #[prost(enumeration = "put_federation::Condition", tag = "4")]
     pub condition: i32,
+    /// since format 9: of the partner's trust-domain key; replaces the stored pin together with `bundle`
+    #[prost(bytes = "vec", tag = "5")]
+    pub pin: ::prost::alloc::vec::Vec<u8>,
     /// The manager of the federation, such as k8s/CLUSTER for a custom resource. If set, the command is rejected if
     /// another party created or removed the federation. Empty for an operator.
     #[prost(string, tag = "150")]
@@ -168,6 +171,9 @@ pub struct RecordBundleFetch {
     /// since format 7: why keys of the fetched document are not in the bundle
     #[prost(string, repeated, tag = "6")]
     pub skipped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// since format 9: of the partner's trust-domain key; absent: unchanged; empty: none
+    #[prost(bytes = "vec", optional, tag = "7")]
+    pub pin: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
 }
 /// Records that a client fetched this cluster's bundle from a bundle endpoint. Since format 7.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1384,6 +1390,9 @@ pub struct BeginEpoch {
     /// since format 7
     #[prost(message, repeated, tag = "10")]
     pub bans: ::prost::alloc::vec::Vec<LostBan>,
+    /// since format 9: sets cluster time back to this; requires `only_server`
+    #[prost(int64, optional, tag = "11")]
+    pub reset_time_ms: ::core::option::Option<i64>,
 }
 /// A ban from the lost period. The agent may be unknown to the state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -93,6 +93,9 @@ pub struct FederatedDomain {
     /// since format 7: why keys of the last fetched document are not in `bundle`
     #[prost(string, repeated, tag = "9")]
     pub skipped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// since format 9: of a Mintmark partner's trust-domain key; empty: none
+    #[prost(bytes = "vec", tag = "10")]
+    pub pin: ::prost::alloc::vec::Vec<u8>,
     /// the creator, unless it was an operator; see PutFederation
     #[prost(string, tag = "150")]
     pub managed_by: ::prost::alloc::string::String,
@@ -998,6 +1001,9 @@ pub struct Snapshot {
     /// since format 5
     #[prost(message, repeated, tag = "200")]
     pub foreign_authorities: ::prost::alloc::vec::Vec<Authority>,
+    /// since format 9: SHA-256 of each authority's SPKI, oldest first
+    #[prost(bytes = "vec", repeated, tag = "201")]
+    pub pruned_revoked_keys: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     /// since format 7
     #[prost(message, repeated, tag = "230")]
     pub svid_prefixes: ::prost::alloc::vec::Vec<SvidPrefix>,

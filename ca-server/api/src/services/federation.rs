@@ -5,6 +5,7 @@
 use mintmark_access::Action;
 use mintmark_federation::invitation::build_invitation;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::KeyType;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile};
 use mintmark_identity::svid::x509::usability::check_bundle;
 use mintmark_proto::mintmark::federation::v1 as wire;
@@ -96,7 +97,7 @@ fn own_bundle(state: &State, endpoint: Option<&BundleEndpoint>, now: Timestamp) 
 fn show(domain: &FederatedTrustDomain, state: &State, now: Timestamp) -> wire::Domain {
     let (record, bundle) = (domain.record(), domain.bundle());
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let entries = state.entries_federating_with(domain.trust_domain());
+    let entries = || state.entries_federating_with(domain.trust_domain());
     wire::Domain {
         trust_domain: record.trust_domain.clone(),
         endpoint: record.endpoint.clone(),
@@ -108,7 +109,13 @@ fn show(domain: &FederatedTrustDomain, state: &State, now: Timestamp) -> wire::D
         fetched_at_ms: record.fetched_at_ms,
         problem: record.problem.clone(),
         failing_since_ms: record.failing_since_ms,
-        entries: entries.count() as u64,
+        entries: entries().count() as u64,
+        ml_dsa_entries: entries()
+            .filter(|one| one.key_type == KeyType::MlDsa65)
+            .count() as u64,
+        post_quantum_only_entries: entries().filter(|one| one.require_post_quantum).count() as u64,
+        lacks_ml_dsa_root: bundle.is_some_and(|one| one.post_quantum.is_empty()),
+        pin: record.pin.clone(),
         expiry_problem: bundle
             .and_then(|one| check_bundle(one, now).err())
             .unwrap_or_default(),

@@ -10,7 +10,8 @@ use mintmark_proto::convert::federation::{endpoint_from_spire, relationship_to_s
 use mintmark_proto::mintmark::raft::v1::PutFederation;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::spire::{trustdomain as wire, types};
-use mintmark_state::{FederatedTrustDomain, State};
+use mintmark_records::federation::pin_in_url;
+use mintmark_state::{FORMAT_PARTNER_PINS, FederatedTrustDomain, State};
 use tonic::{Request, Response, Status};
 
 use super::federated_domains::{
@@ -206,7 +207,12 @@ impl TrustDomainService {
             let problem = format!("belongs to {}, not to {domain}", other.trust_domain);
             return Err(ApiError::invalid("trust_domain_bundle", problem));
         }
+        // In an earlier format, the pin is learned from the endpoint after the upgrade.
+        let format = self.guard.consensus.read(State::format_version);
+        let pin = pin_in_url(&wanted.bundle_endpoint_url)
+            .filter(|_| bundle.is_some() && format >= FORMAT_PARTNER_PINS);
         let wanted = PutFederation {
+            pin: pin.map(Vec::from).unwrap_or_default(),
             trust_domain: domain.to_string(),
             endpoint: Some((&endpoint).into()),
             bundle: bundle

@@ -17,7 +17,9 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::{FORMAT_GUARDS, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3};
+use crate::core::format::{
+    FORMAT_GUARDS, FORMAT_PARTNER_PINS, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3,
+};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for PutFederation {
@@ -25,7 +27,11 @@ impl ReplicatedCommand for PutFederation {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: bundle_format(&self.trust_domain, &self.bundle),
+            min_format: if self.pin.is_empty() {
+                bundle_format(&self.trust_domain, &self.bundle)
+            } else {
+                FORMAT_PARTNER_PINS
+            },
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
             review: Review::Required(self),
@@ -74,7 +80,10 @@ impl ReviewedCommand for PutFederation {
             fields(old_endpoint, bundle, &old.managed_by)
         });
         let endpoint = self.endpoint.as_ref().or(old_endpoint);
-        let after = fields(endpoint, &self.bundle, &self.managed_by);
+        let mut after = fields(endpoint, &self.bundle, &self.managed_by);
+        if !self.pin.is_empty() {
+            after = after.hex("pin", &self.pin);
+        }
         let action = match known {
             Some(_) => "federation.update",
             None => "federation.create",
@@ -105,9 +114,12 @@ impl ReplicatedCommand for RecordBundleFetch {
     const APPLY: Apply<Self> = State::record_bundle_fetch;
 
     fn rules(&self) -> Rules<'_> {
-        let min_format = match self.skipped_keys.is_empty() {
-            true => FORMAT_RELEASE_0_3,
-            false => FORMAT_GUARDS,
+        let min_format = if self.pin.is_some() {
+            FORMAT_PARTNER_PINS
+        } else if self.skipped_keys.is_empty() {
+            FORMAT_RELEASE_0_3
+        } else {
+            FORMAT_GUARDS
         };
         Rules {
             min_format: min_format.max(bundle_format(&self.trust_domain, &self.bundle)),

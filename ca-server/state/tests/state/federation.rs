@@ -309,3 +309,24 @@ fn fed_01_others_know_a_new_authority_several_refresh_periods_before_it_signs() 
     let period = cluster.state.trust_bundle().unwrap().refresh_period();
     assert!(signs.since(published) >= period * 3);
 }
+
+#[test]
+fn a_pin_is_audited_and_ends_when_an_operator_replaces_the_bundle() {
+    let mut cluster = TestCluster::with_governance();
+    let update = |url, bundle| put(url, bundle, Condition::Unspecified);
+    let pin = |cluster: &TestCluster| cluster.state.federated_domain(&partner()).unwrap().pin();
+    cluster.accept(local_actor(), update("https://a.test/", bundle(Some(1), 5)));
+    let mut announced = fetched(&cluster, Vec::new());
+    if let Body::RecordBundleFetch(body) = &mut announced {
+        body.pin = Some(vec![7; 32]);
+    }
+    let applied = cluster.accept(server_actor(1), announced);
+    assert_eq!(
+        last_leaf(&applied).reason,
+        format!("pin {}", "07".repeat(32))
+    );
+    cluster.accept(local_actor(), update("https://b.test/", Vec::new()));
+    assert_eq!(pin(&cluster), Some([7; 32]));
+    cluster.accept(local_actor(), update("", bundle(None, 6)));
+    assert_eq!(pin(&cluster), None);
+}

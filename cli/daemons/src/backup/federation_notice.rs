@@ -25,7 +25,7 @@ pub fn restore_notice(backup: &State, is_superseded: bool, now: Timestamp) -> Op
         }
         false => {
             "The backup's authorities have expired or were replaced, so partners are cut off unless they trust a \
-                  Web PKI certificate or an upstream root. After the restore"
+                  Web PKI certificate or an upstream root, or run Mintmark 0.6 or later. After the restore"
         }
     };
     Some(format!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mintmark_cli_common::federation::list_domains;
+use mintmark_cli_common::federation::{list_domains, missing_ml_dsa_fix};
 use mintmark_client::consistency::Consistency;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::partner_bundle::is_trust_problem;
@@ -23,7 +23,13 @@ pub async fn findings(channel: Channel, now: Timestamp) -> Vec<Finding> {
             return vec![Finding::new("federation", Severity::Info, what)];
         }
     };
-    let check = |domain| [fetch_finding(domain, now), keys_finding(domain)];
+    let check = |domain| {
+        [
+            fetch_finding(domain, now),
+            keys_finding(domain),
+            ml_dsa_finding(domain),
+        ]
+    };
     domains.iter().flat_map(check).flatten().collect()
 }
 
@@ -66,6 +72,29 @@ fn fetch_finding(status: &Domain, now: Timestamp) -> Option<Finding> {
     };
     let finding = Finding::new("federation", severity, what);
     Some(finding.with_reason(why).fix(fix))
+}
+
+fn ml_dsa_finding(status: &Domain) -> Option<Finding> {
+    if !status.lacks_ml_dsa_root || status.ml_dsa_entries == 0 {
+        return None;
+    }
+    let (severity, why) = if status.post_quantum_only_entries > 0 {
+        (
+            Severity::Warning,
+            "workloads that require post-quantum receive none of its roots",
+        )
+    } else {
+        (
+            Severity::Info,
+            "their workloads can verify only its classical SVIDs",
+        )
+    };
+    let what = format!(
+        "ML-DSA entries federate with {}, whose bundle has no ML-DSA root",
+        status.trust_domain
+    );
+    let finding = Finding::new("federation-pq", severity, what);
+    Some(finding.with_reason(why).fix(missing_ml_dsa_fix(status)))
 }
 
 fn keys_finding(status: &Domain) -> Option<Finding> {

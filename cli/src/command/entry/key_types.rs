@@ -7,8 +7,10 @@ use std::collections::BTreeSet;
 use mintmark_cli_common::agent_presence::fetch_agent_presence;
 use mintmark_cli_common::bundle::fetch_bundle;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::federation::{list_domains, missing_ml_dsa_warning};
 use mintmark_cli_common::summary::summarize;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::consistency::Consistency;
 use mintmark_client::notice::print_note;
 use mintmark_identity::entry::KeyType;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -39,6 +41,7 @@ pub async fn warn_about_key_types(
     if !bundle.is_ok_and(|bundle| !bundle.post_quantum.is_empty()) {
         return;
     }
+    warn_about_partners(entries, &channel).await;
     let served = entries
         .iter()
         .filter_map(|one| Some((one, agents.get(&one.parent_id)?)));
@@ -67,6 +70,22 @@ pub async fn warn_about_key_types(
              ML-DSA support then rejects all of its SVIDs; use one key type, or selectors that do not overlap",
             summarize(&Vec::from_iter(mixed), ", ")
         ));
+    }
+}
+
+async fn warn_about_partners(entries: &[EntryDocument], channel: &Channel) {
+    let ml_dsa = entries.iter().filter(|one| is_ml_dsa(&one.key_type));
+    let names = ml_dsa.flat_map(|one| &one.federates_with);
+    let names = BTreeSet::from_iter(names.map(|name| name.trim_start_matches("spiffe://")));
+    if names.is_empty() {
+        return;
+    }
+    let mut domains = list_domains(channel.clone(), Consistency::default())
+        .await
+        .unwrap_or_default();
+    domains.retain(|one| names.contains(one.trust_domain.as_str()));
+    for warning in domains.iter().filter_map(missing_ml_dsa_warning) {
+        print_note(&format!("warning: {warning}"));
     }
 }
 

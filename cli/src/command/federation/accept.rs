@@ -14,6 +14,7 @@ use mintmark_identity::bundle::Bundle;
 use mintmark_identity::bundle::document::SkippedKey;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::partner_bundle::{is_trust_problem, parse_bundle};
+use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::svid::x509::usability::check_bundle;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
@@ -25,7 +26,7 @@ use mintmark_proto::spire::trustdomain as wire;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
 use mintmark_records::authority::other_trust_domain_of;
-use mintmark_records::federation::limit_skipped_keys;
+use mintmark_records::federation::{limit_skipped_keys, post_quantum_url, url_with_pin};
 use mintmark_runtime::error_text::describe_with_causes;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -140,18 +141,20 @@ impl UpdateArgs {
     }
 }
 
+/// The partner's details, from an invitation or from flags.
+struct Partner {
+    endpoint: Option<BundleEndpoint>,
+    bundle: Option<Bundle>,
+    pin: Option<TrustDomainKeyPin>,
+}
+
 impl AcceptArgs {
     /// Returns true if the arguments specify a bundle and no endpoint.
     pub fn is_bundle_only(&self) -> bool {
         self.invitation.is_none() && self.url.is_none()
     }
 
-    /// Returns the endpoint and the bundle, from the invitation or from the other arguments.
-    fn partner(
-        &self,
-        warnings: &mut Vec<String>,
-        context: &Context,
-    ) -> Result<(Option<BundleEndpoint>, Option<Bundle>), Failure> {
+    fn partner(&self, warnings: &mut Vec<String>, context: &Context) -> Result<Partner, Failure> {
         let Some(path) = &self.invitation else {
             if self.endpoint_id.is_some() && self.url.is_none() {
                 warnings.push(
@@ -160,10 +163,14 @@ impl AcceptArgs {
                 );
             }
             let bundle = self.bundle(warnings, context)?;
-            return Ok((self.endpoint()?, bundle));
+            return Ok(Partner {
+                endpoint: self.endpoint()?,
+                bundle,
+                pin: None,
+            });
         };
         let parsed = parse_invitation(&context.read_text(path)?, &self.trust_domain);
-        let (endpoint, bundle) = parsed.map_err(|problem| {
+        let (endpoint, bundle, pin) = parsed.map_err(|problem| {
             let what = format!(
                 "{} is not a valid invitation from {}",
                 path.display(),
@@ -171,7 +178,15 @@ impl AcceptArgs {
             );
             Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
         })?;
-        Ok((Some(endpoint), bundle))
+        // The pin expires with the invitation, because its key may have been compromised since.
+        let is_current = bundle
+            .as_ref()
+            .is_some_and(|one| check_bundle(one, context.now()).is_ok());
+        Ok(Partner {
+            endpoint: Some(endpoint),
+            bundle,
+            pin: pin.filter(|_| is_current),
+        })
     }
 
     fn endpoint(&self) -> Result<Option<BundleEndpoint>, Failure> {
@@ -267,23 +282,40 @@ pub fn print_warnings(warnings: &[String]) {
 /// Creates or updates the federation and fetches its bundle. Prints and returns the warnings about the bundle file.
 pub async fn run(
     args: &AcceptArgs,
-    has_endpoint: bool,
+    old_endpoint: Option<&state::BundleEndpoint>,
     channel: Channel,
     context: &Context,
 ) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
-    let (endpoint, bundle) = args.partner(&mut warnings, context)?;
-    warnings.extend(bundle.as_ref().and_then(|one| expiry_warning(one, context)));
+    let mut partner = args.partner(&mut warnings, context)?;
+    // An invitation always has the classical URL, and must not undo the opt-in to ML-DSA roots.
+    if (args.invitation.is_some() || !args.authorities.is_empty())
+        && old_endpoint.is_some_and(|old| post_quantum_url(&old.url).is_none())
+        && let Some(endpoint) = &mut partner.endpoint
+        && let Some(Ok(url)) =
+            post_quantum_url(endpoint.url.as_str()).map(|url| EndpointUrl::parse(&url))
+    {
+        endpoint.url = url;
+    }
+    warnings.extend(
+        partner
+            .bundle
+            .as_ref()
+            .and_then(|one| expiry_warning(one, context)),
+    );
     print_warnings(&warnings);
-    federate(args, has_endpoint, endpoint, bundle, channel, context).await?;
+    federate(args, old_endpoint.is_some(), partner, channel, context).await?;
     Ok(warnings)
 }
 
 async fn federate(
     args: &AcceptArgs,
     has_endpoint: bool,
-    endpoint: Option<BundleEndpoint>,
-    bundle: Option<Bundle>,
+    Partner {
+        endpoint,
+        bundle,
+        pin,
+    }: Partner,
     channel: Channel,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -291,7 +323,10 @@ async fn federate(
         return set_bundle(args, bundle, channel, context).await;
     };
     let domain = &args.trust_domain;
-    let wanted = relationship_to_spire(domain, &endpoint, bundle.as_ref(), None);
+    let mut wanted = relationship_to_spire(domain, &endpoint, bundle.as_ref(), None);
+    if let Some(pin) = pin {
+        wanted.bundle_endpoint_url = url_with_pin(endpoint.url.as_str(), &pin);
+    }
     let mut client = TrustDomainClient::new(channel);
     // With approvals, trying to create an existing federation would open a request that can only fail.
     if !has_endpoint {
@@ -454,6 +489,7 @@ mod tests {
     fn an_invitation_is_one_line_that_has_everything() {
         let (first, second) = (authority(), authority());
         let mut invitation = Invitation {
+            pin: Vec::new(),
             trust_domain: "partner.test".to_owned(),
             endpoint: Some(state::BundleEndpoint {
                 url: "https://ca.partner.test:8443/".to_owned(),
@@ -470,7 +506,7 @@ mod tests {
         let known: Vec<_> = bundle.x509.iter().map(|one| &one.certificate[..]).collect();
         assert_eq!(known, [&first[..], &second[..]]);
         let as_data = parse_invitation(&line, &args.trust_domain).unwrap();
-        assert_eq!(as_data, (endpoint, Some(bundle)));
+        assert_eq!(as_data, (endpoint, Some(bundle), None));
 
         // A truncated copy of the line.
         let (args, context) = parse(&line[..line.len() - 20]).unwrap();

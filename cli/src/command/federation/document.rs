@@ -1,5 +1,6 @@
 //! The output representation of a federated trust domain.
 
+use mintmark_cli_common::federation::missing_ml_dsa_warning;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_client::time_format::format_optional_unix_millis;
@@ -39,6 +40,7 @@ pub fn describe(domain: &wire::Domain) -> Record {
         "profile": profile => optional, wide("PROFILE"), label("profile");
         _: url => wide("URL");
         "endpoint_id": endpoint_id => omit_empty, label("endpoint id");
+        "pin": hex::encode(&domain.pin) => omit_empty, optional_label("pin");
         "sequence": domain.sequence;
         "x509_authorities": domain.x509_authorities;
         "jwt_authorities": domain.jwt_authorities;
@@ -85,6 +87,7 @@ pub fn key_warnings(domain: &wire::Domain, before: Option<&wire::Domain>) -> Vec
         )),
         _ => {}
     }
+    warnings.extend(missing_ml_dsa_warning(domain).filter(|_| domain.ml_dsa_entries > 0));
     warnings
 }
 

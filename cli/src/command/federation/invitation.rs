@@ -9,12 +9,19 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use mintmark_client::shell::quote;
 use mintmark_identity::bundle::{Bundle, BundleCertificate};
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
+use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::federation::v1::Invitation;
+use mintmark_records::federation::{pin_in_url, url_with_pin};
 
 pub fn format_invitation(invitation: &Invitation) -> String {
     let endpoint = invitation.endpoint.clone().unwrap_or_default();
-    let (domain, url) = (quote(&invitation.trust_domain), quote(&endpoint.url));
+    let domain = quote(&invitation.trust_domain);
+    let mut url = url_with_pin(&endpoint.url, &invitation.pin);
+    // A `#` within a word needs no quotes, which would break scripts that split the line at spaces.
+    if quote(&endpoint.url) != endpoint.url {
+        url = quote(&url).into_owned();
+    }
     let start = format!("mintmark federation accept {domain} --url {url}");
     if endpoint.spiffe_id.is_empty() {
         return format!("{start} --profile https_web");
@@ -28,12 +35,12 @@ pub fn format_invitation(invitation: &Invitation) -> String {
     )
 }
 
-/// Returns the endpoint and initial bundle from an invitation issued by `expected`. The operator must specify this
+/// Returns the endpoint, bundle and pin from an invitation issued by `expected`. The operator must specify this
 /// trust domain, so that a partner cannot replace another partner's authorities.
 pub fn parse_invitation(
     text: &str,
     expected: &TrustDomain,
-) -> Result<(BundleEndpoint, Option<Bundle>), String> {
+) -> Result<(BundleEndpoint, Option<Bundle>, Option<TrustDomainKeyPin>), String> {
     const MALFORMED: &str = "it is not the unmodified output of `mintmark federation invite`";
     // No value contains whitespace.
     let words: Vec<String> = text.split_whitespace().map(unquote).collect();
@@ -66,7 +73,7 @@ pub fn parse_invitation(
         profile: EndpointProfile::parse(profile, endpoint_id).map_err(|error| error.to_string())?,
     };
     let bundle = authorities.map(|list| parse_authorities(expected, list.split(',')));
-    Ok((endpoint, bundle.transpose()?))
+    Ok((endpoint, bundle.transpose()?, pin_in_url(url)))
 }
 
 /// Parses the base64url certificates of `--authorities`.
@@ -119,14 +126,14 @@ mod tests {
         let url = "https://ca.partner.test/";
         let released = "mintmark federation accept partner.test --url https://ca.partner.test/ --profile https_web";
         assert_eq!(line(url), released);
-        let (endpoint, _) = parse_invitation(released, &partner()).unwrap();
+        let (endpoint, ..) = parse_invitation(released, &partner()).unwrap();
         assert_eq!(endpoint.url.as_str(), url);
     }
 
     #[test]
     fn a_url_with_shell_characters_is_read_as_data() {
         let url = "https://[2001:db8::1]:8443/it's?a=$(b)&c=;d";
-        let (endpoint, bundle) = parse_invitation(&(line(url) + "\r\n"), &partner()).unwrap();
+        let (endpoint, bundle, _) = parse_invitation(&(line(url) + "\r\n"), &partner()).unwrap();
         assert_eq!((endpoint.url.as_str(), bundle), (url, None));
     }
 

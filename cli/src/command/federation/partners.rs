@@ -61,7 +61,8 @@ fn notice(listed: &wire::ListDomainsResponse, change: AuthorityChange) -> Option
         ),
         AuthorityChange::Compromise(AuthorityKind::X509) if !own.has_stable_anchor => format!(
             "warning: this cuts off federation partners: {partners}. They will reject new SVIDs, and keep trusting the \
-             compromised authority. Once it is revoked, {SEND_INVITATION}"
+             compromised authority. Partners with Mintmark 0.6 or later recover at their next fetch, unless a server was \
+             compromised. For the others, wait until the authority is revoked, and {SEND_INVITATION}"
         ),
         AuthorityChange::Compromise(_) => format!(
             "warning: federation partners may reject new SVIDs until their next fetch of the bundle: {partners}. They \

@@ -220,6 +220,12 @@ pub(super) fn federation(body: &PutFederation) -> Vec<String> {
         let hash = hex::encode(Sha256::digest(&body.bundle));
         lines.push(format!("bundle until the first answer = sha256:{hash}"));
     }
+    if !body.pin.is_empty() {
+        lines.push(format!(
+            "pin of its trust-domain key = {}",
+            hex::encode(&body.pin)
+        ));
+    }
     let condition = match body.condition() {
         Condition::Unspecified => None,
         Condition::NoEndpoint => Some("it has no endpoint yet"),

@@ -35,7 +35,9 @@ pub(super) fn changed_federation(denial: &LostDenial, state: &State) -> DenialRe
     let Some(new) = new else {
         return DenialReplayStep::withdraw(Some(removal));
     };
-    let is_changed = new.bundle_sha256 != Sha256::digest(&record.bundle).as_slice();
+    // The event may record the revocation of the pin. Storing the bundle again removes the pin until the next fetch.
+    let is_changed =
+        old.pin().is_some() || new.bundle_sha256 != Sha256::digest(&record.bundle).as_slice();
     let Some(bundle) = old.stored_bundle().filter(|_| is_changed) else {
         return DenialReplayStep::NothingToReplay;
     };
@@ -68,6 +70,6 @@ fn is_useless(federation: &FederatedTrustDomain, kept: &Bundle) -> bool {
     let has_no_root = kept.all_x509_authorities().next().is_none();
     match federation.endpoint() {
         None => has_no_root && kept.jwt.is_empty() && kept.wit.is_empty(),
-        Some(_) => has_no_root && federation.endpoint_domain() == Some(federation.trust_domain()),
+        Some(_) => has_no_root && federation.is_self_authenticating(),
     }
 }
