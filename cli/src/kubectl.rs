@@ -218,6 +218,10 @@ fn advise_for_chart(finding: Finding, server: &DaemonPod) -> Finding {
         let fix = format!("set {value} in the Helm chart values");
         return Finding { fix, ..finding };
     }
+    // A recovery needs stopped servers, which takes several steps with the chart.
+    if finding.id == "clock" && finding.fix.starts_with("mintmark cluster recover") {
+        return finding.fix("mintmark help runbooks/wrong-clock");
+    }
     let Some((command, place)) = finding.fix.rsplit_once(" # on ") else {
         return finding;
     };

@@ -54,6 +54,7 @@ const PAGES: &[(&str, &str)] = pages![
     "runbooks/revoke",
     "runbooks/split-cluster",
     "runbooks/upstream-down",
+    "runbooks/wrong-clock",
 ];
 
 /// Returns a page, or the list of pages for `pages`.

@@ -104,7 +104,7 @@ pub enum IssueError {
     /// The last command's time is ahead of this server's clock, so `apply()` would reject the intent.
     #[error(
         "the cluster's time is {:.3} s ahead of this server's clock; issuance is paused until the clock catches \
-         up", .0.as_secs_f64()
+         up or the cluster's time is reset", .0.as_secs_f64()
     )]
     ClusterTimeAhead(Duration),
     /// This server's clock is skewed, regardless of the cluster's time.

@@ -159,7 +159,7 @@ fn log_changes(
             IssuanceBlocker::Suspended => log_hold(consensus),
             IssuanceBlocker::ClusterTimeAhead => tracing::error!(
                 "the cluster's time is ahead of the system clocks: issuance is paused until they catch up; \
-                 `mintmark cluster status` shows for how long"
+                 to reset it, see `mintmark help runbooks/wrong-clock`"
             ),
             IssuanceBlocker::DiskFull => tracing::error!(
                 "the data disk is full, so issuance is paused; see `mintmark help runbooks/full-disk`"

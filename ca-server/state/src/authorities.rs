@@ -16,6 +16,7 @@ pub(crate) mod jwt_keys;
 pub(crate) mod lost_authorities;
 pub(crate) mod offline;
 pub(crate) mod post_quantum;
+mod pruned_revocations;
 pub(crate) mod replacement;
 mod skipped_parties;
 
@@ -65,6 +66,8 @@ pub(crate) struct Authorities {
     foreign_by_id: BTreeMap<String, Authority>,
     /// The key that is awaiting a certificate from an offline CA.
     request: Option<AuthorityRequest>,
+    /// See [`pruned_revocations`].
+    pruned_revoked_keys: Vec<Vec<u8>>,
 }
 
 impl Authorities {
@@ -143,6 +146,7 @@ impl Authorities {
     pub(crate) fn decode(snapshot: &Snapshot) -> Self {
         let mut decoded = Self {
             request: snapshot.authority_request.clone(),
+            pruned_revoked_keys: snapshot.pruned_revoked_keys.clone(),
             ..Self::default()
         };
         for authority in &snapshot.authorities {
@@ -158,6 +162,9 @@ impl Authorities {
         snapshot.authorities = self.iter().cloned().collect();
         snapshot.foreign_authorities = self.foreign().cloned().collect();
         snapshot.authority_request = self.request.clone();
+        snapshot
+            .pruned_revoked_keys
+            .clone_from(&self.pruned_revoked_keys);
     }
 
     fn require_authority(&self, id: &str) -> Decision<Authority> {

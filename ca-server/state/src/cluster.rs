@@ -6,5 +6,6 @@ pub(crate) mod epoch;
 mod kek_migration;
 pub(crate) mod servers;
 pub(crate) mod settings;
+mod time_reset;
 pub(crate) mod trust_domain_key_change;
 pub(crate) mod vault;

@@ -21,7 +21,9 @@ use mintmark_proto::mintmark::signin::v1::ListKeysRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use tonic::transport::Channel;
 
-use crate::backup::restore_report::{print_restore_report, restore_failure, with_remaining_steps};
+use crate::backup::restore_report::{
+    print_restore_report, restore_failure, warn_about_time_reset, with_remaining_steps,
+};
 use crate::backup::{LostDenialsArgs, api_key_ids, check_no_server_runs};
 use crate::credential_disk::with_credentials;
 use crate::stopped_server::{give_files_to_service_user, load_stopped_server_config};
@@ -71,6 +73,7 @@ async fn from_survivor(
             check_no_server_runs(context, state, config, found.pin, Some(found.node_id)).await;
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
+    warn_about_time_reset(state, context.now());
     if lost.is_dry_run() {
         lost.print_dry_run(period.as_ref(), state, context)?;
         return Ok(None);

@@ -70,7 +70,7 @@ pub fn check_cluster<'a>(
         let mut findings = quorum::quorum_findings(&status, path).to_vec();
         let lacks_quorum = |one: &Finding| one.id == "quorum" && one.severity == Severity::Critical;
         let has_quorum = !findings.iter().any(lacks_quorum);
-        findings.extend(cluster::cluster_findings(&status, now, &restart, key));
+        findings.extend(cluster::cluster_findings(&status, now, &restart, key, path));
         findings.extend(members::member_findings(&status));
         findings.extend(audit_archive::finding(&status));
         // Both wait for a server that is down.

@@ -111,7 +111,8 @@ impl RuleState {
             .iter()
             .map(|field| event.field(field));
         let party = named.flatten().collect::<Vec<_>>().join(" ");
-        let is_silent = |last: &Timestamp| at < last.saturating_add(FINDING_COOLDOWN);
+        let is_silent =
+            |last: &Timestamp| (*last..last.saturating_add(FINDING_COOLDOWN)).contains(&at);
         if self.found.get(&party).is_some_and(is_silent) {
             return None;
         }
@@ -158,6 +159,10 @@ impl SeenEvents {
         };
         if threshold.distinct_field.is_some() {
             self.0.retain(|(_, known)| *known != value);
+        }
+        // After a reset of the cluster's time, future-dated events would never leave the window.
+        while self.0.back().is_some_and(|(last, _)| *last > at) {
+            self.0.pop_back();
         }
         self.0.push_back((at, value));
         while let Some((first, _)) = self.0.front()

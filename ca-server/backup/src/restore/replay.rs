@@ -30,8 +30,7 @@ pub struct Replay {
 impl Replay {
     fn new(state: State, now: Timestamp) -> Self {
         Self {
-            // Command timestamps never decrease, and the state may come from a server whose clock was ahead.
-            now: now.max(state.last_command_time()),
+            now,
             state,
             leaves: Vec::new(),
             replayed_count: 0,
@@ -67,11 +66,14 @@ impl Replay {
         replay
     }
 
-    /// Starts the new epoch, which applies the deferred denials.
+    /// Starts the new epoch, which applies the deferred denials, and resets cluster time if it is ahead.
     ///
     /// # Errors
     /// If the command is refused.
-    pub fn begin_epoch(&mut self, epoch: BeginEpoch) -> Result<(), NewEpochError> {
+    pub fn begin_epoch(&mut self, mut epoch: BeginEpoch) -> Result<(), NewEpochError> {
+        if epoch.only_server.is_some() && self.state.is_time_ahead_of(self.now) {
+            epoch.reset_time_ms = Some(self.now.unix_millis());
+        }
         // The trust-domain key is replaced when a compromised server has left. The epoch drops its record instead.
         let drops_compromise =
             epoch.only_server.is_some() && self.state.servers().any(|server| server.compromised);
@@ -87,9 +89,10 @@ impl Replay {
     }
 
     fn replay_all(&mut self, denials: &[LostDenial]) {
+        let now = self.now.max(self.state.last_command_time());
         for denial in denials {
             let mut remedy = Remedy::Unspecified;
-            let outcome = match self.pending.replay_step(denial, &self.state, self.now) {
+            let outcome = match self.pending.replay_step(denial, &self.state, now) {
                 DenialReplayStep::Command(body) => ReplayOutcome::from(&self.apply(body)),
                 DenialReplayStep::Deferred => ReplayOutcome::Applied,
                 DenialReplayStep::NothingToReplay => ReplayOutcome::NotNeeded,

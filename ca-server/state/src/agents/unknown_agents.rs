@@ -39,7 +39,8 @@ impl State {
                 self.check_issued_during_data_loss(svid, now),
                 UnknownAgentAction::AwaitRestoreConfirmation,
             )
-        } else if self.epoch_start().is_some() {
+        } else if self.is_explained_by_restore(Timestamp::from_unix_millis(svid.issued_at_ms), now)
+        {
             // In earlier formats, `apply()` performs only the first of these two checks.
             let adopted = self.check_adoption(svid, now).map(drop);
             let checked = adopted.and_then(|()| self.check_issued_during_data_loss(svid, now));

@@ -82,7 +82,8 @@ impl State {
                 known.id == one.id || known.public_key_spki == one.public_key_spki
             };
             let rebirth = self.epoch_start();
-            let was_denied = rebirth.is_some_and(|last| last.denied_authorities.contains(&one.id));
+            let was_denied = rebirth.is_some_and(|last| last.denied_authorities.contains(&one.id))
+                || self.authorities.was_revoked_and_pruned(one);
             let is_over = one.not_after_ms != 0 && one.not_after_ms <= now.unix_millis();
             let is_own = self.authorities.iter().any(is_same);
             let mut known = self.authorities.foreign().filter(|known| is_same(known));

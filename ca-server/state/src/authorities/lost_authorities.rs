@@ -17,9 +17,10 @@ use crate::State;
 use crate::agents::RESUME_OFFLINE_MAX;
 use crate::authorities::{check_bundle_authority, check_new_authority, is_in_bundle};
 use crate::core::after_restore::AfterRestore;
-use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
-use crate::core::format::{FORMAT_RELEASE_0_3, authorities_format};
+use crate::core::event::StatePosition;
+use crate::core::format::{FORMAT_RELEASE_0_3, FORMAT_TIME_RESET, authorities_format};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of authorities per command. A bundle has only a few of each kind.
@@ -50,7 +51,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
         let is_reborn =
-            self.is_epoch_recent(context.now) && self.may_have_lost_bundle(body.bundle_sequence);
+            self.is_epoch_recent(context.now) && self.follows_restored_bundle(body.bundle_sequence);
         let lost = self.lost_authorities(&body.authorities, context.now);
         if !is_reborn || lost.is_empty() {
             return Err(CommandRefusal::no_authority_missing());
@@ -94,12 +95,19 @@ impl State {
     /// or, if the disks were rolled back, after the current bundle.
     #[must_use]
     pub fn may_have_lost_bundle(&self, bundle_sequence: u64) -> bool {
-        let known = match self.epoch_start() {
-            Some(rebirth) if rebirth.known_bundle_sequence == 0 => return false,
-            Some(rebirth) => rebirth.known_bundle_sequence,
-            None => self.bundle_sequence(),
+        // An authority that is missing from one of this epoch's bundles was pruned, perhaps after a revocation.
+        let epoch_start = StatePosition {
+            epoch: self.epoch(),
+            index: 0,
         };
-        bundle_sequence > known
+        bundle_sequence > self.bundle_sequence()
+            || bundle_sequence < epoch_start.to_sequence_number()
+                && self.follows_restored_bundle(bundle_sequence)
+    }
+
+    fn follows_restored_bundle(&self, bundle_sequence: u64) -> bool {
+        self.epoch_start()
+            .is_some_and(|start| (1..bundle_sequence).contains(&start.known_bundle_sequence))
     }
 
     /// Returns the public fields of the authorities in the bundle.
@@ -115,8 +123,17 @@ impl State {
     #[must_use]
     pub fn lost_authorities(&self, candidates: &[Authority], now: Timestamp) -> Vec<Authority> {
         let candidates = candidates.iter().take(ADOPTED_AUTHORITIES_MAX);
-        let lost = candidates
-            .filter(|one| one.not_after_ms > now.unix_millis() && self.may_readmit_authority(one));
+        // An authority from a wrong clock would stay in the bundle until its SVIDs had become valid.
+        let is_future = |one: &Authority| {
+            self.format_version() >= FORMAT_TIME_RESET
+                && Timestamp::from_unix_millis(one.not_before_ms).since(now)
+                    > ISSUANCE_CLOCK_SKEW_MAX
+        };
+        let lost = candidates.filter(|one| {
+            one.not_after_ms > now.unix_millis()
+                && !is_future(one)
+                && self.may_readmit_authority(one)
+        });
         let as_old = |one: &Authority| Authority {
             state: AuthorityState::Old.into(),
             prepared_at_ms: one.not_before_ms,
@@ -137,6 +154,7 @@ impl State {
             known.id == candidate.id || known.public_key_spki == candidate.public_key_spki
         };
         !candidate.tainted
+            && !self.authorities.was_revoked_and_pruned(candidate)
             && !self.epoch_start().is_some_and(denied)
             && !self.authorities.iter().any(is_same)
             && check_new_authority(candidate).is_ok()

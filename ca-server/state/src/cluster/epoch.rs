@@ -27,7 +27,9 @@ use crate::core::apply_context::{
     ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject, parse_sha256,
 };
 use crate::core::event::Event;
-use crate::core::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3};
+use crate::core::format::{
+    FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3, FORMAT_TIME_RESET,
+};
 use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use crate::issuance::{SERIAL_LENGTH, UnexpiredSerials};
 
@@ -164,6 +166,34 @@ impl State {
     }
 
     fn begin_epoch(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &BeginEpoch,
+    ) -> Decision<CommandResult> {
+        let Some(now) = body.reset_time_ms.map(Timestamp::from_unix_millis) else {
+            return self.enter_epoch(context, body);
+        };
+        self.check_format(FORMAT_TIME_RESET)?;
+        // A running leader would stamp its next command with the old time.
+        if body.only_server.is_none() {
+            return Err(CommandRefusal::invalid(
+                "only a recovery or a restore can reset the time",
+            ));
+        }
+        let mut body = body.clone();
+        let future = self.future_authorities(now).map(|one| one.id.clone());
+        body.revoked_authorities.extend(future);
+        let mut reset = Box::new(self.with_time_reset(now)?);
+        context.now = now;
+        let result = reset.enter_epoch(context, &body);
+        if result.is_ok() {
+            *self = *reset;
+        }
+        context.now = self.now;
+        result
+    }
+
+    fn enter_epoch(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &BeginEpoch,
@@ -403,9 +433,8 @@ impl State {
         if now.since(Timestamp::from_unix_millis(rebirth.began_at_ms)) > RESUME_OFFLINE_MAX {
             return Err(CommandRefusal::restored_long_ago());
         }
-        // The issuing server's clock may have been ahead.
         let skew = i64::try_from(ISSUANCE_CLOCK_SKEW_MAX.as_millis()).unwrap_or(i64::MAX);
-        if body.issued_at_ms > rebirth.began_at_ms.saturating_add(skew) {
+        if !self.may_predate_epoch(Timestamp::from_unix_millis(body.issued_at_ms)) {
             return Err(CommandRefusal::svid_of_known_time());
         }
         if self.serials.contains(&serial)
@@ -485,6 +514,22 @@ impl State {
     #[must_use]
     pub fn epoch_start(&self) -> Option<&Rebirth> {
         self.epochs.start()
+    }
+
+    /// Returns true if a signature from this time may belong to an earlier epoch, allowing for the signer's clock skew.
+    fn may_predate_epoch(&self, signed_at: Timestamp) -> bool {
+        self.epoch_start().is_some_and(|start| {
+            signed_at.since(Timestamp::from_unix_millis(start.began_at_ms))
+                <= ISSUANCE_CLOCK_SKEW_MAX
+        })
+    }
+
+    /// Returns true if the last restore or recovery explains why the state has no record of a signature from this time.
+    /// That includes a time in the future, which comes from a wrong clock before the restore.
+    #[must_use]
+    pub fn is_explained_by_restore(&self, signed_at: Timestamp, now: Timestamp) -> bool {
+        let is_future = signed_at.since(now) > ISSUANCE_CLOCK_SKEW_MAX;
+        self.may_predate_epoch(signed_at) || is_future && self.epoch_start().is_some()
     }
 
     /// Returns the time of the last completed backup.

@@ -19,6 +19,7 @@ impl State {
         self.tokens.prune(context.now);
         self.idempotency.prune(context.now);
         self.serials.prune(context.now);
+        self.remember_expired_revocations(context.now);
         self.authorities.prune(context.now);
         if self.authorities.prune_foreign(context.now) {
             self.refresh_bundle(context);

@@ -10,6 +10,8 @@ use mintmark_state::testing::*;
 use mintmark_state::{EVICTIONS_MAX, FORMAT_NEWEST, State, UnknownAgentAction};
 use mintmark_tlog::note::NoteSigner;
 
+use crate::time_reset::{current_server, jump_ahead, reset_time};
+
 const AGENT: &str = "/spire/agent/test/a";
 const OTHER: &str = "/spire/agent/test/b";
 const SECOND: i64 = 1_000;
@@ -96,7 +98,7 @@ fn stays_out(cluster: &mut TestCluster, svid: &AdoptAgent) {
     assert_eq!(judge(cluster, svid), UnknownAgentAction::Refuse);
     let bodies = [hold(svid), Body::AdoptAgent(svid.clone())];
     for body in bodies {
-        let applied = cluster.apply(server_actor(1), body);
+        let applied = cluster.apply(current_server(cluster), body);
         assert_ne!(applied.result.refusal(), Refusal::Unspecified);
     }
     assert_eq!(cluster.state.issuance_hold(), None);
@@ -310,4 +312,45 @@ fn evictions_are_forgotten_when_nobody_could_return_any_more_and_there_are_only_
     cluster.sleep(HOUR);
     cluster.accept(server_actor(1), Body::PruneExpired(PruneExpired {}));
     stays_out(&mut cluster, &old);
+}
+
+#[test]
+fn a_new_loss_is_detected_after_any_number_of_restores() {
+    let mut cluster = cluster();
+    for serial in 0x44..0x48 {
+        cluster.sleep(MINUTE);
+        let proof = lost(&cluster, OTHER, serial);
+        assert_eq!(judge(&cluster, &proof), UnknownAgentAction::HoldIssuance);
+        cluster.accept(server_actor(1), hold(&proof));
+        let now = cluster.now;
+        begin_epoch(&mut cluster, now, &[]);
+        assert_eq!(judge(&cluster, &proof), UnknownAgentAction::Readmit);
+        cluster.accept(server_actor(1), Body::AdoptAgent(proof));
+
+        // Otherwise a revoked and pruned authority of this epoch could sign a proof of data loss.
+        let sequence = cluster.state.bundle_sequence();
+        assert!(!cluster.state.may_have_lost_bundle(sequence));
+        assert!(cluster.state.may_have_lost_bundle(sequence + 1));
+    }
+}
+
+#[test]
+fn evictions_before_and_under_a_wrong_clock_survive_the_reset() {
+    let mut cluster = cluster();
+    cluster.join(OTHER, &[]);
+    let old = svid(&cluster, AGENT);
+    evict(&mut cluster, AGENT);
+    jump_ahead(&mut cluster);
+    assert_eq!(cluster.state.eviction_count(), 0);
+    let future = lost(&cluster, OTHER, 0x44);
+    evict(&mut cluster, OTHER);
+    reset_time(&mut cluster);
+    assert_eq!(judge(&cluster, &old), UnknownAgentAction::Refuse);
+    stays_out(&mut cluster, &future);
+    cluster.now = future.issued_at_ms;
+    cluster.accept(
+        current_server(&cluster),
+        Body::PruneExpired(PruneExpired {}),
+    );
+    stays_out(&mut cluster, &future);
 }

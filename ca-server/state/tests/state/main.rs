@@ -53,6 +53,7 @@ mod secrets;
 mod servers;
 mod sign_in;
 mod snapshot;
+mod time_reset;
 mod token_exchanges;
 mod tokenless;
 mod witnesses;

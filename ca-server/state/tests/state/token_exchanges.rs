@@ -456,3 +456,17 @@ fn apply_keeps_the_gitlab_rules_of_release_0_3_until_the_format_is_raised() {
         }
     }
 }
+
+#[test]
+fn a_spent_token_that_was_pruned_under_a_wrong_clock_stays_spent() {
+    let mut cluster = cluster();
+    let spent = exchange(&cluster, "token");
+    assert_eq!(
+        apply(&mut cluster, spent.clone()).refusal(),
+        Refusal::Unspecified
+    );
+    crate::time_reset::jump_ahead(&mut cluster);
+    assert_eq!(cluster.state.spent_token_count(), 0);
+    crate::time_reset::reset_time(&mut cluster);
+    refuse(&mut cluster, spent, Refusal::TokenSpent);
+}

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use chaos_tests::real_processes::cluster::{DaemonCluster, DaemonEnvironment, WAIT_MAX};
+use chaos_tests::real_processes::fault::{clock::FakeClock, require};
 use chaos_tests::real_processes::guide::indented_lines;
 use chaos_tests::real_processes::machine::Machine;
 use chaos_tests::real_processes::{binary, free_address, init_cluster, wait};
@@ -377,6 +378,59 @@ fn servers_that_were_given_up_and_return_are_found_by_both_sides_and_join_again(
     }
     operator.follow("split-cluster.md");
     operator.ends_well("server-2", 3);
+}
+
+/// Restarts these daemons with their clocks ahead until they have issued an SVID, and then with the correct time.
+fn run_ahead(cluster: &mut DaemonCluster, daemons: &[&str], hours: i64) {
+    let clock = require(FakeClock::create(cluster.directory()));
+    clock.set_offset(hours * 3_600);
+    let restart = |cluster: &mut DaemonCluster, environment: &dyn Fn() -> DaemonEnvironment| {
+        for name in daemons {
+            cluster.kill(name);
+        }
+        for name in daemons {
+            cluster.set_environment(name, environment());
+            cluster.start(name);
+        }
+    };
+    restart(cluster, &|| clock.environment());
+    let mint = [
+        "jwt",
+        "mint",
+        "--spiffe-id",
+        "spiffe://site.test/a",
+        "--audience",
+        "a",
+    ];
+    cluster.run_json_until_success(None, &mint);
+    restart(cluster, &DaemonEnvironment::default);
+}
+
+#[test]
+fn the_time_of_three_servers_is_reset_and_a_token_node_returns() {
+    let mut operator = Operator::new();
+    run_ahead(&mut operator.cluster, &SERVERS, 365 * 24);
+    operator.follow("wrong-clock.md");
+    operator.ends_well("server-1", 3);
+    let entry = operator.cluster.create_own_entry(None).unwrap();
+    operator.cluster.wait_until_entry_served(&entry);
+}
+
+#[test]
+fn the_time_of_a_single_server_is_reset_as_doctor_advises() {
+    let mut cluster = init_cluster::start_cluster(&["server-1"]);
+    let server = Machine::at(&init_cluster::machine_folder(&cluster, "server-1"));
+    // The authority survives the first offset, gets a successor in the second, and expires in the third.
+    for hours in [2, 13, 365 * 24] {
+        run_ahead(&mut cluster, &["server-1", "agent"], hours);
+        let fix = server.is_told("clock", "critical");
+        cluster.stop("server-1");
+        server.runs(&fix);
+        cluster.start("server-1");
+        cluster.wait_until_issuing(None);
+        let entry = cluster.create_own_entry(None).unwrap();
+        cluster.wait_until_entry_served(&entry);
+    }
 }
 
 /// Makes a backup, and learns the pin that belongs to it.

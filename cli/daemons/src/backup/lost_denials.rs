@@ -303,9 +303,14 @@ impl LostDenialsArgs {
     ) -> Result<Vec<LostDenial>, Failure> {
         let now = context.now();
         let Some(period) = lost_period else {
-            print_note(&format!(
-                "bans, evictions, deletions and revocations between {known_until} and {now} are lost"
-            ));
+            print_note(&if known_until <= now {
+                format!(
+                    "bans, evictions, deletions and revocations between {known_until} and {now} are lost"
+                )
+            } else {
+                "any bans, evictions, deletions and revocations that this data lacks are lost"
+                    .to_owned()
+            });
             if api_key_ids.is_empty() || self.skip.contains(&DenialKind::ApiKeys) {
                 return Ok(Vec::new());
             }

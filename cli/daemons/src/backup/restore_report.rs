@@ -9,8 +9,23 @@ use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_identity::clock::Timestamp;
+use mintmark_state::State;
 
 use super::manual_steps::{describe_manual_denials, manual_steps};
+
+/// Warns if the new epoch will set cluster time back.
+pub fn warn_about_time_reset(state: &State, now: Timestamp) {
+    if state.is_time_ahead_of(now) {
+        print_note(&format!(
+            "warning: the new epoch resets the cluster's time from {} to this machine's time, {now}, and revokes the \
+             authorities that are not yet valid ({}). See `mintmark help runbooks/wrong-clock`",
+            state.last_command_time(),
+            state.future_authorities(now).count()
+        ));
+    }
+}
 
 pub fn print_restore_report(
     report: &RestoreReport,

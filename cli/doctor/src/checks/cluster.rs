@@ -1,8 +1,10 @@
 //! Pure checks of a server's status, for the server and its cluster.
 
+use std::path::Path;
 use std::time::Duration;
 
 use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_client::shell::quote_path;
 use mintmark_client::upgrade::UpgradeProgress;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::validity::DurationText;
@@ -20,15 +22,19 @@ const WITNESS_ADVICE: &str = "contact the operators of the missing witnesses, or
 /// Maximum age of the latest backup. Clusters that use backups are expected to be backed up weekly.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(8 * 24);
 
-/// Returns all findings for a status. `restart_command` and `kek_location_hint` are used in the advice.
+/// Up to this offset, waiting for the clocks is quicker than a recovery.
+const CLOCK_WAIT_MAX: Duration = Duration::from_mins(10);
+
+/// Returns all findings for a status. The last three arguments are used in the advice.
 pub fn cluster_findings(
     status: &Status,
     now: Timestamp,
     restart_command: &str,
     kek_location_hint: &str,
+    config_path: &Path,
 ) -> Vec<Finding> {
     let findings = [
-        Some(clock(status)),
+        Some(clock(status, config_path)),
         Some(vault(status, kek_location_hint)),
         states(status),
         Some(backup(status, now)),
@@ -47,18 +53,41 @@ pub fn cluster_findings(
     findings.into_iter().flatten().collect()
 }
 
-fn clock(status: &Status) -> Finding {
+/// Returns the command that resets cluster time. The leader has every committed change, so no denial is lost.
+fn time_reset_command(status: &Status, config_path: &Path) -> String {
+    let is_local = status.leader == status.node_id && !config_path.as_os_str().is_empty();
+    let config = if is_local {
+        config_path
+    } else {
+        Path::new("/etc/mintmark/server.toml")
+    };
+    let leader = status
+        .members
+        .iter()
+        .find(|one| one.node_id == status.leader);
+    format!(
+        "mintmark cluster recover --config {} --accept-lost-denials --skip keys # on {}, only if its clock is correct. \
+         Stop all servers first; afterwards start it, and rejoin any others: see `mintmark help runbooks/wrong-clock`",
+        quote_path(config),
+        leader.map_or("the last leader", |leader| &leader.name)
+    )
+}
+
+fn clock(status: &Status, config_path: &Path) -> Finding {
     let seconds = status.cluster_time_ahead_ms / 1_000;
     if status.clock == "skewed" {
         return members::wrong_clock_finding(status.clock_offset_ms);
     }
     if status.cluster_time_ahead_ms > CLUSTER_TIME_AHEAD_MAX_MS {
         let what = format!("the cluster's time is {seconds} s ahead of the clock");
+        let fix = if seconds <= CLOCK_WAIT_MAX.as_secs() {
+            format!("wait {seconds} s: issuance then resumes automatically")
+        } else {
+            time_reset_command(status, config_path)
+        };
         return Finding::new("clock", Severity::Critical, what)
-            .with_reason("nothing is issued until the clocks have caught up")
-            .fix(format!(
-                "wait {seconds} s: issuance then resumes automatically"
-            ));
+            .with_reason("nothing is issued. Either the clock is behind now, or the servers ran with a clock that was ahead")
+            .fix(fix);
     }
     if status.members.len() < 2 {
         let what = "there is no other server to compare the clock with";
@@ -283,7 +312,7 @@ mod tests {
         let mut status = healthy();
         change(&mut status);
         let now = Timestamp::from_unix_millis(2_000);
-        let findings = cluster_findings(&status, now, "restart", "key");
+        let findings = cluster_findings(&status, now, "restart", "key", Path::new(""));
         for one in &findings {
             // The check cannot distinguish a server that is down from one that is lost.
             assert!(!one.fix.contains("cluster remove"), "{one:?}");
@@ -333,7 +362,13 @@ mod tests {
             witnesses: vec![WitnessReport::default()],
             ..Witnesses::default()
         });
-        for finding in cluster_findings(&status, Timestamp::from_unix_millis(2_000), "", "") {
+        for finding in cluster_findings(
+            &status,
+            Timestamp::from_unix_millis(2_000),
+            "",
+            "",
+            Path::new(""),
+        ) {
             let untried = ["restore", "states", "clock", "open-files", "witnesses"];
             let is_claimed = untried.contains(&finding.id) && finding.severity == Severity::Ok;
             assert!(!is_claimed, "{finding:?}");

@@ -202,7 +202,7 @@ fn clock_line(status: &wire::Status) -> String {
     if status.cluster_time_ahead_ms > CLUSTER_TIME_AHEAD_MAX_MS {
         let seconds = status.cluster_time_ahead_ms / 1_000;
         line.push_str(&format!(
-            "; the cluster's time is {seconds} s ahead, so issuance is paused until the clocks catch up"
+            "; the cluster's time is {seconds} s ahead, so issuance is paused: see `mintmark doctor`"
         ));
     }
     if status.differing_members > 0 {

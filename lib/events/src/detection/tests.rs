@@ -237,3 +237,20 @@ fn repeats_are_compared_as_numbers_in_the_log_and_in_old_exports() {
         );
     }
 }
+
+#[test]
+fn future_dated_events_neither_silence_a_rule_nor_count_towards_it() {
+    for (file, content) in RULE_FILES {
+        let rules = parse_rules(file, content.as_bytes()).unwrap();
+        let events = story(&file.replace(".yaml", ".story.jsonl"));
+        let expected = found(rules.clone(), &events);
+        for count in [events.len() - 1, events.len()] {
+            let mut future = events[..count].to_vec();
+            for event in &mut future {
+                event["time"] = json!("2099-01-01T00:00:00Z");
+            }
+            let all = found(rules.clone(), &[future, events.clone()].concat());
+            assert!(all.ends_with(&expected), "{file}");
+        }
+    }
+}

@@ -8,6 +8,7 @@
 //! is signed by this cluster's trust-domain key.
 
 use mintmark_access::proposer::Proposer;
+use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{BeginEpoch, command};
 use mintmark_state::State;
@@ -37,7 +38,13 @@ impl MintmarkAgentService {
     ) {
         let now = self.guard.host.clock.now();
         let is_taken = |statement: &mut wire::Statement, state: &State| {
+            // An epoch that followed ours shows that the disks were reverted, which only an operator may confirm.
+            let signed_at = Timestamp::from_unix_millis(statement.time_ms);
+            let is_reverted = state.issuance_hold().is_some()
+                || statement.epoch > state.epoch()
+                    && !state.is_explained_by_restore(signed_at, now);
             state.is_epoch_recent(now)
+                && !is_reverted
                 && statement.epoch >= state.epoch()
                 && statement.log_vkey != own_log(state)
         };

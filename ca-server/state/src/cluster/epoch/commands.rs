@@ -12,16 +12,21 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3, server_format};
+use crate::core::format::{
+    FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3, FORMAT_TIME_RESET, server_format,
+};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for BeginEpoch {
     const APPLY: Apply<Self> = State::begin_epoch;
 
     fn rules(&self) -> Rules<'_> {
-        let min_format = match self.bans.is_empty() {
-            true => FORMAT_EPOCHS,
-            false => FORMAT_GUARDS,
+        let min_format = if self.reset_time_ms.is_some() {
+            FORMAT_TIME_RESET
+        } else if self.bans.is_empty() {
+            FORMAT_EPOCHS
+        } else {
+            FORMAT_GUARDS
         };
         Rules {
             min_format: min_format.max(server_format(self.only_server.as_ref())),
