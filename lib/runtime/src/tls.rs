@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
+use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsConnector};
 
 use crate::network::BoxStream;
@@ -84,7 +85,7 @@ pub(crate) async fn answer_client_hello(
     config: Arc<ServerConfig>,
     handshake_timeout: Duration,
 ) -> io::Result<TlsServerStream> {
-    let handshake = hello.into_stream(config);
+    let handshake = flush_alert(hello.into_stream(config).into_fallible());
     let stream = within(handshake_timeout, handshake).await?;
     let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
     Ok(TlsStream {
@@ -106,7 +107,7 @@ pub fn connect(
 ) -> BoxFuture<'static, io::Result<TlsClientStream>> {
     Box::pin(async move {
         let handshake = TlsConnector::from(config).connect(name, stream);
-        let stream = within(handshake_timeout, handshake).await?;
+        let stream = within(handshake_timeout, flush_alert(handshake.into_fallible())).await?;
         let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
         Ok(TlsStream {
             stream: Box::new(stream),
@@ -142,6 +143,20 @@ pub(crate) fn with_default_client_alpn(
     } else {
         config
     }
+}
+
+/// tokio-rustls writes the alert of a failed handshake without flushing it. On a buffered stream, the peer would see only a
+/// closed connection, and could not tell a rejection from overload.
+async fn flush_alert<T>(
+    handshake: impl Future<Output = Result<T, (io::Error, BoxStream)>>,
+) -> io::Result<T> {
+    let (error, mut stream) = match handshake.await {
+        Ok(established) => return Ok(established),
+        Err(failed) => failed,
+    };
+    // The handshake's error explains more than this one.
+    let _ = stream.flush().await;
+    Err(error)
 }
 
 async fn within<T>(

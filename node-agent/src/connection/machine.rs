@@ -111,7 +111,6 @@ struct Link {
     progress_at: Time,
     /// Whether the server has responded to a request, and so has accepted the agent's certificate.
     has_responded: bool,
-    is_for_statement: bool,
 }
 
 impl Link {
@@ -374,7 +373,6 @@ impl<A: Clone + Eq> Machine<A> {
                     phase: Phase::Ready,
                     progress_at: self.now,
                     has_responded: true,
-                    is_for_statement: false,
                 });
             }
             None => self.actions.push(Action::Close(link)),

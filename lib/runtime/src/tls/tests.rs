@@ -1,7 +1,7 @@
 //! Handshakes over a pipe in memory.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
 
 use super::test_ca::TestCa;
 use super::*;
@@ -100,4 +100,20 @@ fn protocols_are_only_added_where_none_are_named() {
     assert_eq!(config.alpn_protocols, [b"h2".to_vec()]);
     let config = with_default_client_alpn(config, b"http/1.1");
     assert_eq!(config.alpn_protocols, [b"h2".to_vec()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_alert_of_either_side_passes_through_a_buffered_stream() {
+    let pki = TestCa::new();
+    for (server_name, protocol) in [("localhost", b"h3"), ("other", b"h2")] {
+        let server = with_default_server_alpn(pki.server_config(server_name), b"h2");
+        let client = with_default_client_alpn(pki.client(None), protocol);
+        let (a, b) = pipe();
+        let ended = tokio::join!(
+            accept(Box::new(BufWriter::new(a)), server, LIMIT),
+            connect(Box::new(BufWriter::new(b)), client, localhost(), LIMIT)
+        );
+        let ended = format!("{ended:?}");
+        assert!(ended.contains("AlertReceived"), "{ended}");
+    }
 }

@@ -5,7 +5,7 @@ use crate::{
     cache::state::AgentDenial,
     connection::{
         failure::Failure,
-        timing::{CONTRADICTION_TIMEOUT, LINK_TIMEOUT, RETRY_FIRST, RETRY_MAX, STAGGER},
+        timing::{CONTRADICTION_TIMEOUT, LINK_TIMEOUT, RETRY_FIRST, RETRY_MAX},
     },
 };
 
@@ -100,11 +100,6 @@ impl<A: Clone + Eq> Machine<A> {
         let resets = &mut self.servers[index].failures.resets;
         match failure {
             Failure::Untrusted => true,
-            // A server that shares no algorithm with the agent may close without an alert. It does so at once, whereas a
-            // busy server sheds a handshake only after queueing it.
-            Failure::Dropped if link.phase == Phase::Handshaking => {
-                !link.is_for_statement && self.now <= link.progress_at + STAGGER * 2
-            }
             // In TLS 1.3, a server rejects a certificate after the client has started to write. The resulting reset
             // can overtake the alert.
             Failure::Dropped if link.phase == Phase::OpeningStream && !link.has_responded => {

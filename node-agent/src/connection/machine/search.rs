@@ -31,7 +31,6 @@ impl<A: Clone + Eq> Machine<A> {
             phase: Phase::Dialing,
             progress_at: self.now,
             has_responded: false,
-            is_for_statement: fetch_statement,
         });
         self.actions.push(Action::Connect {
             link,

@@ -3,7 +3,7 @@
 use mintmark_runtime::testing::sample_or_exhaustive;
 
 use self::fleet::{Fleet, HANDSHAKE_COST, Mode, Ms, REQUEST_COST};
-use super::{Action, CallKind, Event, Failure, LinkId, Machine, ServerAddress, Time};
+use super::{Action, CallKind, Event, LinkId, Machine, ServerAddress, Time};
 
 mod fleet;
 
@@ -243,45 +243,16 @@ fn a_second_faulty_server_does_not_hide_a_healthy_one() {
 
 #[test]
 fn a_stream_can_be_reopened_before_its_first_message() {
-    let (mut machine, link) = (dialing_machine(), LinkId(1));
-    for event in [Event::Connected(link), Event::Reopen(link)] {
-        assert_eq!(machine.step(Time::ZERO, event), [Action::OpenStream(link)]);
-    }
-}
-
-#[test]
-fn a_handshake_that_ends_at_once_causes_one_statement_request_and_a_shed_one_causes_none() {
-    for (millis, expected) in [(300, 1), (1_400, 0)] {
-        let (mut machine, later) = (dialing_machine(), Time::from_millis(millis));
-        let mut actions = Vec::new();
-        for (link, accepted_at) in [(LinkId(1), Time::ZERO), (LinkId(2), later)] {
-            machine.step(accepted_at, Event::Accepted(link));
-            actions
-                .extend(machine.step(accepted_at + later, Event::Failed(link, Failure::Dropped)));
-        }
-        actions.retain(|action| {
-            matches!(
-                action,
-                Action::Connect {
-                    fetch_statement: true,
-                    ..
-                }
-            )
-        });
-        assert_eq!(actions.len(), expected, "{millis}");
-    }
-}
-
-/// Returns a machine that has started its first link to its only server.
-fn dialing_machine() -> Machine<usize> {
-    let mut machine = Machine::new(0, None);
+    let (mut machine, link) = (Machine::new(0, None), LinkId(1));
     let server = ServerAddress {
         address: 0,
         may_be_balancer: false,
     };
     machine.step(Time::ZERO, Event::Servers(vec![server]));
     machine.step(Time::ZERO, Event::Identity { has_svid: true });
-    machine
+    for event in [Event::Connected(link), Event::Reopen(link)] {
+        assert_eq!(machine.step(Time::ZERO, event), [Action::OpenStream(link)]);
+    }
 }
 
 fn assert_idle(fleet: &Fleet) {
