@@ -82,6 +82,10 @@ struct Handshake {
 impl Attempt<'_> {
     pub async fn run(self, fetch_statement: bool) -> Result<Connection, LinkError> {
         let updates = &self.connector.updates;
+        // A statement must come from the host whose handshake has just failed.
+        if !fetch_statement {
+            self.connector.dialer.start_attempt(&self.server);
+        }
         let mut handshake = None;
         if fetch_statement || !updates.trust.is_usable(updates.host.clock.now()) {
             handshake = self.fetch_bundle().await?;
@@ -90,6 +94,7 @@ impl Attempt<'_> {
             Some(handshake) => handshake,
             None => self.handshake(&self.connector.verified_tls).await?,
         };
+        self.connector.dialer.record_authenticated(&self.server);
         if let Some(ip) = handshake.ip {
             updates.servers.addresses.set_last_working(&self.server, ip);
         }

@@ -17,6 +17,13 @@ pub struct Dialer {
     slow_lookups: Mutex<BTreeMap<Address, Lookup>>,
     /// The last result for each name, which replaces a slow lookup.
     answers: Mutex<BTreeMap<Address, Vec<IpAddr>>>,
+    last_attempts: Mutex<BTreeMap<Address, LastAttempt>>,
+}
+
+#[derive(Default)]
+struct LastAttempt {
+    prefers_last_working: bool,
+    is_unauthenticated: bool,
 }
 
 impl Dialer {
@@ -25,6 +32,22 @@ impl Dialer {
             network,
             slow_lookups: Mutex::default(),
             answers: Mutex::default(),
+            last_attempts: Mutex::default(),
+        }
+    }
+
+    /// Attempts alternate between DNS and the last working address until one authenticates a server, because either may
+    /// lead to another host that accepts connections.
+    pub fn start_attempt(&self, server: &Address) {
+        let mut attempts = self.last_attempts.lock();
+        let last = attempts.entry(server.clone()).or_default();
+        last.prefers_last_working = last.is_unauthenticated && !last.prefers_last_working;
+        last.is_unauthenticated = true;
+    }
+
+    pub fn record_authenticated(&self, server: &Address) {
+        if let Some(last) = self.last_attempts.lock().get_mut(server) {
+            last.is_unauthenticated = false;
         }
     }
 
@@ -46,6 +69,14 @@ impl Dialer {
             Err(error) => (Vec::new(), error),
         };
         ips.extend(last_working.filter(|ip| !ips.contains(ip)));
+        if self
+            .last_attempts
+            .lock()
+            .get(server)
+            .is_some_and(|last| last.prefers_last_working)
+        {
+            ips.sort_by_key(|ip| Some(*ip) != last_working);
+        }
         for ip in ips {
             let address = Address::new(&ip.to_string(), server.port()).map_err(io::Error::other)?;
             match self.connect(&address).await {

@@ -7,9 +7,9 @@ use node_agent::config::CacheKeyLocation;
 use tokio::time::timeout;
 
 use crate::{
-    fake_server::FakeServer,
+    fake_server::{FakeServer, World},
     harness::{Bed, tick, within},
-    network::{DNS, DnsAnswer},
+    network::{DNS, DnsAnswer, test_host},
 };
 
 const SERVER_IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -65,6 +65,21 @@ async fn the_last_working_address_is_used_while_dns_fails_hangs_or_is_wrong() {
     for (delay, ip) in [(0, None), (60, None), (0, "127.0.0.9".parse().ok())] {
         set_dns(delay, ip);
         assert_starts_within(&bed, 1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_that_accepts_connections_at_a_wrong_address_does_not_hide_the_server() {
+    let bed = bed_with_named_server().await;
+    let port = bed.config.server_addresses[0].port();
+    let [foreign, hung] = ["127.0.0.8", "127.0.0.9"].map(|ip| Address::new(ip, port).unwrap());
+    let _foreign = FakeServer::start_at(&World::new(bed.host().clock), &foreign).await;
+    let _hung = test_host().network.listen(&hung).await.unwrap();
+    // The first start also needs a statement from the right host.
+    bed.world.rotate_authority(true);
+    for (wrong, seconds) in [(foreign, 2), (hung, 12)] {
+        set_dns(0, wrong.host().parse().ok());
+        assert_starts_within(&bed, seconds).await;
     }
 }
 
