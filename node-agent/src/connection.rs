@@ -226,7 +226,7 @@ impl<'a> OpenCall<'a> {
             return Err(rejection);
         }
         let assignment = assignment.ok_or_else(shutting_down)?;
-        // What a server said about the request explains more than a failed connection.
+        // A server's response explains more than a failed connection.
         assignment.map_err(|status| {
             let response = self
                 .error

@@ -55,7 +55,7 @@ pub struct UpdateStream {
     pub metrics: Arc<Metrics>,
 }
 
-/// What an ended stream leaves for the next one to do.
+/// Work that an ended stream leaves for the next one.
 #[derive(Debug, Default)]
 pub struct NextStream {
     /// The servers' history does not continue the agent's.

@@ -13,7 +13,6 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use arc_swap::ArcSwap;
@@ -30,7 +29,6 @@ use mintmark_identity::{
 };
 use mintmark_proto::statement::{StatementError, VerifiedStatement};
 use mintmark_runtime::{
-    backoff::Backoff,
     disk::{Disk, MODE_PUBLIC},
     sleep::sleep_or_forever,
 };
@@ -42,12 +40,9 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     cache::{AgentCache, state::AgentState},
     code,
+    connection::timing::SLOW_RETRY,
     pinning::pin_store::PinStore,
 };
-
-/// Backoff limits for saving the bundle.
-const SAVE_RETRY_FIRST: Duration = Duration::from_millis(200);
-const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// A failure to load the initial trust bundle.
 #[derive(Debug, thiserror::Error)]
@@ -322,7 +317,7 @@ impl ServerTrust {
         stop: CancellationToken,
     ) {
         let mut changes = cache.watch();
-        let mut backoff = Backoff::new(SAVE_RETRY_FIRST, SAVE_RETRY_MAX);
+        let mut backoff = SLOW_RETRY;
         // Skip the bundle cached at startup, since `update_from_cache` has already adopted it or a newer bundle is in
         // use.
         let mut taken = Some(cache.current())

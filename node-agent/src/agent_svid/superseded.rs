@@ -3,21 +3,17 @@
 //! This happens when two servers each issue an SVID and the agent receives the earlier SVID. Backoff is applied to
 //! repeated replacements, so that two nodes sharing an identity do not supersede each other in a tight loop.
 
-use std::time::Duration;
-
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::backoff::Backoff;
 use tokio::sync::watch;
 
-/// Backoff limits for replacing an SVID.
-const REPLACE_DELAY_FIRST: Duration = Duration::from_millis(500);
-const REPLACE_DELAY_MAX: Duration = Duration::from_secs(60);
+use crate::connection::timing::SLOW_RETRY;
 
 /// Tracks the rejected SVID version and when to replace it.
 #[derive(Debug)]
 pub struct SupersededSvidWatch {
     rejected_version: watch::Receiver<u64>,
-    pauses: Backoff,
+    backoff: Backoff,
     due: Option<(u64, Timestamp)>,
 }
 
@@ -27,7 +23,7 @@ impl SupersededSvidWatch {
     pub const fn new(rejected_version: watch::Receiver<u64>) -> Self {
         Self {
             rejected_version,
-            pauses: Backoff::new(REPLACE_DELAY_FIRST, REPLACE_DELAY_MAX),
+            backoff: SLOW_RETRY,
             due: None,
         }
     }
@@ -51,7 +47,7 @@ impl SupersededSvidWatch {
         }
         let due = self.due.filter(|(of, _)| *of == svid_version);
         let (_, at) = *self.due.insert(due.unwrap_or_else(|| {
-            let pause = self.pauses.next_delay(jitter_seed);
+            let pause = self.backoff.next_delay(jitter_seed);
             (svid_version, now.saturating_add(pause))
         }));
         Some(at)
@@ -59,7 +55,7 @@ impl SupersededSvidWatch {
 
     /// Resets the backoff, after an SVID reached its normal renewal time.
     pub const fn reset(&mut self) {
-        self.pauses.reset();
+        self.backoff.reset();
     }
 }
 
@@ -83,10 +79,10 @@ mod tests {
         );
         assert_eq!(superseded.replacement_time(1, at(0), 0), None);
         tell.send(1).unwrap();
-        assert_eq!(superseded.replacement_time(1, at(0), 0), Some(at(250)));
+        assert_eq!(superseded.replacement_time(1, at(0), 0), Some(at(100)));
         assert_eq!(
             superseded.replacement_time(1, at(9), 7),
-            Some(at(250)),
+            Some(at(100)),
             "it stays"
         );
         assert_eq!(superseded.replacement_time(2, at(9), 0), None);
@@ -103,11 +99,11 @@ mod tests {
         let pauses: Vec<_> = (1..=3)
             .map(|n| pause(&mut superseded, n).unwrap())
             .collect();
-        assert_eq!(pauses, [at(250), at(500), at(1_000)]);
+        assert_eq!(pauses, [at(100), at(200), at(400)]);
         superseded.reset();
-        assert_eq!(pause(&mut superseded, 4), Some(at(250)));
+        assert_eq!(pause(&mut superseded, 4), Some(at(100)));
         for svid_version in 5..20 {
-            assert!(pause(&mut superseded, svid_version).unwrap() <= at(60_000));
+            assert!(pause(&mut superseded, svid_version).unwrap() <= at(30_000));
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     grpc_status::{agent_denial, is_svid_rejected, is_svid_unverifiable, overload_delay},
 };
 
-/// What a failure says about a server.
+/// The kind of a failure, which determines how the agent retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// The server is not running, or not ready for handshakes. The attempt cost it almost nothing.

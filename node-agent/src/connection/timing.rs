@@ -13,7 +13,7 @@ pub const RETRY_FIRST: Duration = Duration::from_millis(200);
 pub const RETRY_MAX: Duration = Duration::from_secs(3);
 /// The retry policy for everything that workloads wait for.
 pub const RETRY: Backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
-/// The same for requests that can wait, or that the servers have refused.
+/// The same for work that can wait, and for requests that the servers have refused.
 pub const SLOW_RETRY: Backoff = Backoff::new(RETRY_FIRST, Duration::from_secs(30));
 
 /// The head start of an attempt over the next one. It exceeds an intercontinental round trip.

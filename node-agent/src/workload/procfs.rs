@@ -49,7 +49,7 @@ pub struct FileId {
     pub ctime: (i64, i64),
 }
 
-/// The overflow IDs that stand in for users and groups not mapped in the agent's user namespace. Several accounts may
+/// The overflow IDs that replace users and groups not mapped in the agent's user namespace. Several accounts may
 /// therefore share them. `None` if all IDs are mapped, as on a host without user namespaces.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct OverflowIds {

@@ -1,4 +1,4 @@
-//! What an agent keeps when the operator changes its pin.
+//! The state that an agent keeps when the operator changes its pin.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What an enrolment asks of the servers, and who gets to see the evidence.
+//! An enrolment's load on the servers, and the confidentiality of its evidence.
 
 use std::{sync::atomic::Ordering, time::Duration};
 

@@ -1,7 +1,7 @@
 //! The agent as its callers see it: the whole of it, over real Unix sockets, against a server that
 //! speaks the real protocol. Time is paused, except where another process calls the agent.
 //!
-//! Rows of the SPIFFE conformance list that concern the endpoint stand in the names of tests
+//! Rows of the SPIFFE conformance list that concern the endpoint appear in the names of tests
 //! (`wle_…`, `wla_…`). WLA-44 to WLA-54 concern the WIT profile, which is not offered (WLA-42);
 //! rows for clients are tested in `workload-api`.
 #![allow(

@@ -1,4 +1,4 @@
-//! What workloads see while the servers cannot issue, and how soon they are served afterwards.
+//! Responses to workloads while the servers cannot issue, and the time to recover.
 
 use std::{sync::atomic::Ordering, time::Duration};
 

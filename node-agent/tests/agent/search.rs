@@ -79,6 +79,37 @@ async fn a_search_costs_each_busy_server_one_handshake_and_finds_the_first_to_re
     assert!(recovered_at.elapsed() < Duration::from_secs(1));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_link_is_closed_when_the_authority_of_its_server_is_revoked() {
+    let bed = Bed::new().await;
+    let second = FakeServer::start(&bed.world).await;
+    let servers = [&bed.config.server_addresses[0], &second.address].map(Address::to_string);
+    bed.world.with(|inner| inner.servers = servers.into());
+    let agent = bed.start().await;
+    // The survey opens links too.
+    sleep(Duration::from_secs(200)).await;
+    let original = bed.world.authority();
+    let handshakes_after_update = async || {
+        bed.world.republish_bundle();
+        let sequence = bed.world.with(|inner| inner.bundle_sequence);
+        wait_state(&agent, |state| state.bundle_sequence == sequence).await;
+        sleep(Duration::from_secs(3)).await;
+        bed.world
+            .with(|inner| std::mem::take(&mut inner.handshakes))
+    };
+    bed.world.rotate_authority(true);
+    handshakes_after_update().await;
+    // A slow call opens a link to the other server. Only that link depends on the new authority.
+    bed.world.gate.send_replace(false);
+    bed.world.put_entry(entry("a", "/a"));
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(handshakes_after_update().await, 1);
+    assert_eq!(handshakes_after_update().await, 0);
+    bed.world
+        .with(|inner| (inner.authority, inner.old_anchors) = (original, Vec::new()));
+    assert_eq!(handshakes_after_update().await, 1);
+}
+
 /// Sends an update that takes six seconds on a slow link.
 fn put_large_entry(world: &World) {
     let selectors: Vec<String> = (0..240).map(|n| format!("unix:path:/{n:01000}")).collect();

@@ -8,7 +8,7 @@ use mintmark_runtime::backoff::Backoff;
 use super::{Action, CallId, LinkId, Machine, Phase, Server, StreamHealth, Time};
 use crate::connection::{
     failure::Failure,
-    timing::{CALL_PATIENCE, CALL_TIMEOUT, CONTRADICTION_TIMEOUT, RETRY},
+    timing::{CALL_PATIENCE, CALL_TIMEOUT, RETRY},
 };
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,13 +111,14 @@ impl<A: Clone + Eq> Machine<A> {
         call.exclude(&address);
         if matches!(failure, Failure::Denied(_)) && !call.is_denied {
             // Servers that failed earlier may have recovered, and can then contradict the denial.
-            (call.is_denied, call.deadline) = (true, self.now + CONTRADICTION_TIMEOUT);
+            call.is_denied = true;
             call.requests
                 .retain(|one| one.link == link || one.retry_at.is_none());
             call.failed_servers.retain(|server| *server == address);
-            if self.denial.is_none() {
-                self.retry_all_except(&address);
-            }
+            let deadline = self.seek_contradiction(&address);
+            self.calls
+                .entry(id)
+                .and_modify(|call| call.deadline = deadline);
         } else if !self.has_svid && !call.is_denied {
             // There is no stream to reveal that a load balancer has picked an unhealthy server.
             self.record_failure(link, failure);

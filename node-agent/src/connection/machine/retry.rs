@@ -1,12 +1,9 @@
 //! The retry policy: what each kind of failure does to its link, its address and the search.
 
-use super::{Action, FailureHistory, Link, LinkId, Machine, Phase, StreamHealth};
-use crate::{
-    cache::state::AgentDenial,
-    connection::{
-        failure::Failure,
-        timing::{CONTRADICTION_TIMEOUT, LINK_TIMEOUT, RETRY_FIRST, RETRY_MAX},
-    },
+use super::{Action, FailureHistory, Link, LinkId, Machine, Phase, StreamHealth, Time};
+use crate::connection::{
+    failure::Failure,
+    timing::{CONTRADICTION_TIMEOUT, LINK_TIMEOUT, RETRY_FIRST, RETRY_MAX},
 };
 
 /// A step that costs a handshake and rarely helps is repeated only once in this many failures.
@@ -87,7 +84,11 @@ impl<A: Clone + Eq> Machine<A> {
                     .retry_at
                     .min(self.now + RETRY_MAX);
             }
-            Failure::Denied(denial) => self.seek_contradiction(&address, denial),
+            // A fresh stream delivers a true denial itself.
+            Failure::Denied(denial) if self.denial.is_none() && !self.has_fresh_stream() => {
+                self.denial = Some((denial, self.seek_contradiction(&address)));
+                self.search_at = self.now;
+            }
             _ => {}
         }
         if self.preferred == Some(address) {
@@ -135,24 +136,16 @@ impl<A: Clone + Eq> Machine<A> {
         history.backoff.consecutive_failures()
     }
 
-    /// Asks all other servers at once. A server confirms a denial with a read index, but it could be faulty, and
-    /// deleting an identity by mistake is costly.
-    fn seek_contradiction(&mut self, denier: &A, denial: AgentDenial) {
-        // A fresh stream delivers a true denial itself.
-        if self.denial.is_some() || self.has_fresh_stream() {
-            return;
-        }
-        self.denial = Some((denial, self.now + CONTRADICTION_TIMEOUT));
-        self.search_at = self.now;
-        self.retry_all_except(denier);
-    }
-
-    pub(super) fn retry_all_except(&mut self, denier: &A) {
-        for server in &mut self.servers {
-            if server.address != *denier {
+    /// Lets all other servers be asked at once, and returns their deadline. A server confirms a denial with a read index,
+    /// but it could be faulty, and deleting an identity by mistake is costly.
+    pub(super) fn seek_contradiction(&mut self, denier: &A) -> Time {
+        // While the stream's denial is pending, the failures are the servers' responses to it.
+        if self.denial.is_none() {
+            for server in self.servers.iter_mut().filter(|one| one.address != *denier) {
                 server.failures = FailureHistory::NONE;
             }
         }
+        self.now + CONTRADICTION_TIMEOUT
     }
 
     /// Accepts a denial once most servers agree, or none can contradict it, so that a dead server cannot delay a ban.
