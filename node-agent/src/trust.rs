@@ -272,6 +272,11 @@ impl ServerTrust {
         // A changed pin must not be recorded beside the old pin's bundle, so it is read first and written last.
         let save_pins = self.pins.save();
         let saved = async {
+            // Once the new roots are saved, a restart can no longer tell that they were new.
+            if self.pins.has_new_roots() {
+                save_pins.await?;
+                return self.save_bundle().await;
+            }
             self.save_bundle().await?;
             save_pins.await
         };

@@ -32,6 +32,8 @@ pub(super) struct PinRecord {
     /// Keys that were once in force, oldest first. Only the operator can reinstate one.
     pub superseded: Vec<TrustDomainKeyPin>,
     pub replaced_at: Option<Timestamp>,
+    /// Set from a start with an unrelated bundle file until the first update, because the cluster may have been recreated.
+    pub has_new_roots: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -51,6 +53,8 @@ struct RecordJson {
     #[serde(default)]
     superseded: Vec<String>,
     replaced_at_ms: Option<i64>,
+    #[serde(default)]
+    has_new_roots: bool,
 }
 
 #[derive(Debug)]
@@ -115,6 +119,7 @@ impl PinFile {
             revoked: record.revoked.iter().map(hex::encode).collect(),
             superseded: record.superseded.iter().map(hex::encode).collect(),
             replaced_at_ms: record.replaced_at.map(Timestamp::unix_millis),
+            has_new_roots: record.has_new_roots,
         };
         let files = [
             (RECORD_FILE, serde_json::to_vec_pretty(&json)?),
@@ -143,5 +148,6 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<PinRecord> {
         revoked: pins(json.revoked)?,
         superseded: pins(json.superseded)?,
         replaced_at: json.replaced_at_ms.map(Timestamp::from_unix_millis),
+        has_new_roots: json.has_new_roots,
     })
 }

@@ -40,8 +40,6 @@ pub struct PinState {
     /// Set from a start with a changed pin until the first update. Nothing is saved meanwhile, so that a restart discards
     /// the old pin's data again.
     is_changing: bool,
-    /// Set from a start with an unrelated bundle file until the first update, because the cluster may have been recreated.
-    has_new_roots: bool,
 }
 
 impl PinState {
@@ -50,7 +48,7 @@ impl PinState {
     }
 
     fn requires_revocation(&self) -> bool {
-        !self.record.revoked.is_empty() && !self.has_new_roots
+        !self.record.revoked.is_empty() && !self.record.has_new_roots
     }
 }
 
@@ -85,7 +83,7 @@ impl PinStore {
                     replace_key(&mut record, pin, now);
                 }
                 (record.configured, record.current) = (configured, configured);
-                record.min_position = (0, 0);
+                (record.min_position, record.has_new_roots) = ((0, 0), false);
             }
             _ => record.configured = configured,
         }
@@ -95,7 +93,6 @@ impl PinStore {
             state: watch::Sender::new(PinState {
                 record,
                 is_changing,
-                has_new_roots: false,
             }),
             file: Arc::new(file),
         }
@@ -188,8 +185,8 @@ impl PinStore {
         let revoked = revoked.ok_or(KeyChangeError::InvalidRevocation)?;
         self.try_update(|state| {
             let requires_revocation = state.requires_revocation();
-            let may_be_recreated = state.has_new_roots && self.configured.is_none();
-            (state.is_changing, state.has_new_roots) = (false, false);
+            let may_be_recreated = state.record.has_new_roots && self.configured.is_none();
+            (state.is_changing, state.record.has_new_roots) = (false, false);
             for key in revoked {
                 remember(&mut state.record.revoked, key);
             }
@@ -231,7 +228,12 @@ impl PinStore {
 
     /// Records that the operator has configured a bundle that shares no root with the saved one.
     pub(crate) fn record_new_roots(&self) {
-        self.state.send_modify(|state| state.has_new_roots = true);
+        self.state
+            .send_modify(|state| state.record.has_new_roots = state.record.current.is_some());
+    }
+
+    pub(crate) fn has_new_roots(&self) -> bool {
+        self.state.borrow().record.has_new_roots
     }
 
     /// Signals that there is something to save.

@@ -165,12 +165,15 @@ async fn new_roots_move_an_unpinned_agent_without_a_cache_to_a_recreated_cluster
     assert!(node.receives(former, &[stolen]) && node.accepts(former));
     node.restart(None).await;
     node.pins.record_new_roots();
+    node.restart(None).await;
     assert!(!node.receives(stolen, &[]));
     for _ in 0..2 {
         assert!(node.receives(recreated, &[]));
         assert_eq!(node.pins.pin(), Some(recreated.pin));
         assert_eq!(node.pins.min_position(), (0, 0));
     }
+    node.restart(None).await;
+    assert!(!node.receives(former, &[]), "the exception has ended");
 }
 
 #[tokio::test]
