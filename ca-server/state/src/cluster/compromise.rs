@@ -32,7 +32,7 @@ impl State {
         context.approval = approval;
     }
 
-    /// Also runs when the server has left, because it can create tokens until then.
+    /// Runs again when the server has left, and when its keys are revoked: until then, its CA can sign an admin's SVID.
     pub(super) fn void_exposed_tokens(&mut self) {
         if self.format_version() >= FORMAT_KEY_REVOCATIONS {
             self.tokens.drop_unused(|_| true);
@@ -50,6 +50,7 @@ impl State {
                 safe_sequence: self.bundle_sequence(),
                 safe_since_ms: context.now.unix_millis(),
             });
+            self.void_exposed_tokens();
         }
     }
 

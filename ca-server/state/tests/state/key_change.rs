@@ -370,6 +370,19 @@ fn three_in_format(format: u32) -> TestCluster {
 
 const FORGET: Body = Body::ForgetServer(ForgetServer { node_id: 3 });
 
+fn create_token(cluster: &mut TestCluster, byte: u8) {
+    let token = Some(JoinToken {
+        token_sha256: vec![byte; 32],
+        expires_at_ms: cluster.now + HOUR,
+        ..JoinToken::default()
+    });
+    let create = CreateJoinToken {
+        token,
+        ..CreateJoinToken::default()
+    };
+    cluster.accept(local_actor(), Body::CreateJoinToken(create));
+}
+
 #[test]
 fn a_compromise_voids_unused_tokens_since_format_9() {
     // A token is created before each of the removal, the departure and a later report.
@@ -385,16 +398,7 @@ fn a_compromise_voids_unused_tokens_since_format_9() {
             (3, local_actor(), remove(3, true)),
         ];
         let left = steps.map(|(byte, actor, body)| {
-            let token = Some(JoinToken {
-                token_sha256: vec![byte; 32],
-                expires_at_ms: cluster.now + HOUR,
-                ..JoinToken::default()
-            });
-            let create = CreateJoinToken {
-                token,
-                ..CreateJoinToken::default()
-            };
-            cluster.accept(local_actor(), Body::CreateJoinToken(create));
+            create_token(&mut cluster, byte);
             cluster.accept(actor, body);
             cluster.state.join_token_count()
         });
@@ -407,8 +411,22 @@ fn the_revocation_is_required_and_is_published_with_a_new_bundle_at_the_switch()
     let mut cluster = three_in_format(FORMAT_KEY_REVOCATIONS);
     cluster.accept(local_actor(), remove(3, true));
     cluster.accept(server_actor(1), FORGET);
-    let mut body = next_key(&cluster, &[1, 2]);
+    let body = next_key(&cluster, &[1, 2]);
     cluster.refuse(server_actor(1), body.clone(), Refusal::Stale);
+    accept_with_revocation(&mut cluster, body);
+    let sequence = cluster.state.bundle_sequence();
+    for node_id in [1, 2] {
+        assert_eq!(cluster.state.key_revocations().count(), 0);
+        cluster.accept(server_actor(node_id), confirm(node_id, false));
+    }
+    let state = State::decode(&cluster.state.encode()).unwrap();
+    assert_eq!(state.key_revocations().count(), 1);
+    assert_eq!(state.bundle_sequence(), sequence + 1);
+    let response = state.compromise_response().unwrap();
+    assert_eq!(response.safe_sequence, 0, "the stolen authorities remain");
+}
+
+fn accept_with_revocation(cluster: &mut TestCluster, mut body: Body) {
     if let Body::ReplaceTrustDomainKey(body) = &mut body {
         let pin = cluster
             .state
@@ -422,14 +440,29 @@ fn the_revocation_is_required_and_is_published_with_a_new_bundle_at_the_switch()
         });
     }
     cluster.accept(server_actor(1), body);
-    let sequence = cluster.state.bundle_sequence();
-    for node_id in [1, 2] {
-        assert_eq!(cluster.state.key_revocations().count(), 0);
-        cluster.accept(server_actor(node_id), confirm(node_id, false));
+}
+
+#[test]
+fn a_token_does_not_outlive_the_stolen_authority_that_could_have_created_it() {
+    let (mut cluster, format) = (TestCluster::with_authorities(), FORMAT_KEY_REVOCATIONS);
+    cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    cluster.accept(local_actor(), remove(0, true));
+    let body = next_key(&cluster, &[1]);
+    accept_with_revocation(&mut cluster, body);
+    for switched in [false, true] {
+        cluster.accept(server_actor(1), confirm(1, switched));
     }
-    let state = State::decode(&cluster.state.encode()).unwrap();
-    assert_eq!(state.key_revocations().count(), 1);
-    assert_eq!(state.bundle_sequence(), sequence + 1);
-    let response = state.compromise_response().unwrap();
-    assert_eq!(response.safe_sequence, 0, "the stolen authorities remain");
+    create_token(&mut cluster, 1);
+    for _ in 0..30 {
+        cluster.sleep(10_000);
+        for step in due_steps(&cluster.state, 1, cluster.timestamp()) {
+            let key = cluster.state.all_authorities().count();
+            crate::replacement::take(&mut cluster, &step, key);
+        }
+    }
+    assert_ne!(
+        cluster.state.compromise_response().unwrap().safe_sequence,
+        0
+    );
+    assert_eq!(cluster.state.join_token_count(), 0);
 }

@@ -5,6 +5,9 @@
 //!
 //! Joining servers are handled in `super`.
 
+use mintmark_state::State;
+use sha2::{Digest as _, Sha256};
+
 use super::Simulation;
 use crate::invariant::InvariantViolation;
 use crate::sim::operator::{OperatorOrder, is_compromised};
@@ -36,9 +39,21 @@ impl Simulation<'_> {
     pub(super) fn renew_server_tokens(&mut self) {
         let mut inner = self.world.lock();
         let (current, count) = (inner.oracle.pin.map(hex::encode), inner.server_tokens.len());
-        inner.server_tokens.retain(|name, (_, pin)| {
-            self.node_ids.contains_key(name) || Some(&*pin) == current.as_ref()
+        let mut tokens = std::mem::take(&mut inner.server_tokens);
+        let newest = inner
+            .servers
+            .values()
+            .max_by_key(|server| server.read(State::last_command_time));
+        tokens.retain(|name, (token, pin)| {
+            let hash: [u8; 32] = Sha256::digest(token).into();
+            let is_void = |state: &State| {
+                state.compromise_response().is_some() && state.join_token_by_hash(&hash).is_none()
+            };
+            self.node_ids.contains_key(name)
+                || Some(&*pin) == current.as_ref()
+                    && !newest.is_some_and(|server| server.read(is_void))
         });
+        inner.server_tokens = tokens;
         let has_voided = inner.server_tokens.len() < count;
         drop(inner);
         if has_voided {
