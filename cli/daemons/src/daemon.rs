@@ -4,6 +4,7 @@
 
 use std::error::Error;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
@@ -11,6 +12,7 @@ use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_runtime::daemon::{ParentProcess, log_format_from_file};
+use mintmark_runtime::disk::STALL_TIMEOUT;
 use mintmark_runtime::telemetry::LogFormat;
 
 use crate::root_certificate::{self, RootCertificateArgs};
@@ -66,12 +68,15 @@ impl RunArgs {
     }
 
     /// Prints an error and its causes in the daemon's log format, and returns the exit code.
-    fn complain(&self, error: &dyn Error, exit: u8, context: &Context) -> u8 {
+    async fn report_fatal(self, error: &dyn Error, exit: u8, context: &Context) -> u8 {
         let failure = Failure::from_daemon_error(DAEMON_FAILED, error);
-        match log_format_from_file(&*context.host.disk, &self.config) {
+        let (disk, now) = (Arc::clone(&context.host.disk), context.now());
+        let print = move || match log_format_from_file(&*disk, &self.config) {
             LogFormat::Text => print_note(&failure.to_string()),
-            LogFormat::Json => print_note(&failure.log_line(context.now())),
-        }
+            LogFormat::Json => print_note(&failure.log_line(now)),
+        };
+        // A blocked standard error or configuration file must not keep the service manager from restarting the daemon.
+        let _ = tokio::time::timeout(STALL_TIMEOUT, context.host.disk.run(print)).await;
         exit
     }
 }
@@ -87,9 +92,8 @@ pub fn run(command: ServerCommand, context: &Context) -> LocalBoxFuture<'_, Resu
         };
         let (path, parent) = (args.config.clone(), args.parent()?);
         let ended = ca_server::run_with_config_file(context.host.clone(), path, parent).await;
-        let complain =
-            |error: ca_server::RunError| args.complain(&error, error.exit_code(), context);
-        Ok(ended.map_or_else(complain, |()| 0))
+        let Err(error) = ended else { return Ok(0) };
+        Ok(args.report_fatal(&error, error.exit_code(), context).await)
     })
 }
 
@@ -97,6 +101,6 @@ pub fn run(command: ServerCommand, context: &Context) -> LocalBoxFuture<'_, Resu
 pub async fn run_agent(args: RunArgs, context: &Context) -> Result<u8, Failure> {
     let (path, parent) = (args.config.clone(), args.parent()?);
     let ended = node_agent::run_with_config_file(context.host.clone(), path, parent).await;
-    let complain = |error: node_agent::RunError| args.complain(&error, error.exit_code(), context);
-    Ok(ended.map_or_else(complain, |()| 0))
+    let Err(error) = ended else { return Ok(0) };
+    Ok(args.report_fatal(&error, error.exit_code(), context).await)
 }

@@ -3,7 +3,9 @@
 //! The daemons are restricted to one CPU, so each has one worker thread, and a single blocking call would stop it.
 
 use std::fs;
-use std::os::unix::net::UnixDatagram;
+use std::io::Write as _;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -303,4 +305,24 @@ fn an_agent_without_servers_lets_the_boot_continue() {
     assert!(started.contains("STATUS=not ready"), "{started}");
     cluster.start(SERVER);
     assert!(messages.any(|message| message == "STATUS=ready\n"));
+}
+
+#[test]
+fn a_blocked_standard_error_does_not_prevent_a_fatal_exit() {
+    let children = ["server", "agent"].map(|daemon| {
+        let (mut stderr, unread) = UnixStream::pair().unwrap();
+        stderr.set_nonblocking(true).unwrap();
+        while stderr.write(&[0; 4096]).is_ok() {}
+        stderr.set_nonblocking(false).unwrap();
+        let mut command = Command::new(mintmark_binary());
+        command.args([daemon, "run", "--config", "/dev/null"]);
+        (
+            command.stderr(OwnedFd::from(stderr)).spawn().unwrap(),
+            unread,
+        )
+    });
+    for (mut child, _unread) in children {
+        let status = wait_until("the daemon exits", WAIT_MAX, || child.try_wait().unwrap());
+        assert_eq!(status.code(), Some(64));
+    }
 }
