@@ -69,6 +69,21 @@ impl NodeHealth {
         }
     }
 
+    /// Keeps only the kinds of the problems, because their texts can describe the workloads of other tenants.
+    #[must_use]
+    pub fn redacted(&self) -> Self {
+        let redact = |text: &str, kind: &str| match text {
+            "" => String::new(),
+            _ => format!("{kind}; the details need a role without a scope"),
+        };
+        Self {
+            clock_offset_seconds: self.clock_offset_seconds,
+            attestor_problem: redact(&self.attestor_problem, "a workload attestor failed"),
+            storage_problem: redact(&self.storage_problem, "cannot save its state"),
+            response_size_problem: redact(&self.response_size_problem, "a response is too large"),
+        }
+    }
+
     /// Lists the problems in this report. The agent's own texts are quoted, because a node can send any text.
     #[must_use]
     pub fn problems(&self) -> Vec<NodeProblem> {
@@ -109,5 +124,22 @@ impl AgentSight {
             ));
         }
         problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redacted_report_has_the_same_problems_without_their_texts() {
+        let health = NodeHealth {
+            clock_offset_seconds: Some(600),
+            attestor_problem: "cannot read /srv/payroll".to_owned(),
+            ..NodeHealth::default()
+        };
+        let (kinds, texts): (Vec<_>, String) = health.redacted().problems().into_iter().unzip();
+        assert_eq!(kinds, [NodeProblemKind::Clock, NodeProblemKind::Attestor]);
+        assert!(!texts.contains("payroll"), "{texts}");
     }
 }

@@ -11,6 +11,7 @@ use mintmark_fanout::node_reports::summarize_processes;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
+use mintmark_proto::mintmark::agent::v1::NodeHealth;
 use mintmark_proto::mintmark::cluster::v1::{self as wire, AgentState};
 use mintmark_proto::mintmark::state::v1::AttestedNode;
 use mintmark_state::State;
@@ -50,7 +51,7 @@ pub(super) async fn locate_agents(
         by_id.collect::<BTreeMap<_, _>>()
     });
     let names: Vec<String> = agents.keys().cloned().collect();
-    let (live, silent_servers) = live_presence(guard, &names).await;
+    let (live, silent_servers) = live_presence(guard, permit, &names).await;
     for agent in agents.values_mut() {
         merge(agent, live.get(&agent.agent_id));
     }
@@ -71,7 +72,7 @@ pub(super) async fn find_agents(
     let now = guard.host.clock.now();
     let matches = matching_agents(guard, caller, permit, request, now).await?;
     let ids = Vec::from_iter(matches.iter().map(|one| one.id.clone()));
-    let (live, silent_servers) = live_presence(guard, &ids).await;
+    let (live, silent_servers) = live_presence(guard, permit, &ids).await;
     let (mut counts, mut listed) = (wire::AgentCounts::default(), Vec::new());
     for one in &matches {
         let state = one.state;
@@ -203,6 +204,7 @@ fn recorded_state(agent: &AttestedNode, now: Timestamp) -> AgentState {
 /// Returns the combined observations of all servers by agent, and the names of the servers that did not respond.
 async fn live_presence(
     guard: &RequestGuard,
+    permit: &Permit,
     agents: &[String],
 ) -> (BTreeMap<String, wire::AgentSight>, Vec<String>) {
     let batches = agents.chunks(AGENTS_PER_QUERY_MAX);
@@ -217,6 +219,14 @@ async fn live_presence(
         }
     }
     live.values_mut().for_each(summarize_processes);
+    if !guard
+        .consensus
+        .read(|state| permit.view(state).is_unrestricted())
+    {
+        for sight in live.values_mut() {
+            sight.health = sight.health.as_ref().map(NodeHealth::redacted);
+        }
+    }
     let silent = guard.consensus.read(|state| {
         let servers = silent.iter().filter_map(|node| state.server(*node));
         servers.map(|server| server.name.clone()).collect()
