@@ -6,7 +6,10 @@ use std::sync::{
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use mintmark_proto::{mintmark::agent::v1::agent_client::AgentClient, urgency::Urgency};
+use mintmark_proto::{
+    mintmark::agent::v1::agent_client::AgentClient, size_limits::AGENT_UPDATE_BYTES_MAX,
+    urgency::Urgency,
+};
 use mintmark_runtime::{grpc::NewTlsConnection, network::Address};
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, transport::Channel};
@@ -25,9 +28,6 @@ pub mod address_book;
 pub mod failure;
 pub mod machine;
 pub mod timing;
-
-/// Maximum response size, large enough for the initial update of an agent with 100,000 entries of up to 2.5 KiB each.
-pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// One TLS connection to an authenticated server. Its channel never reconnects.
 #[derive(Clone, Debug)]
@@ -254,5 +254,5 @@ impl Drop for OpenCall<'_> {
 /// The agent service on a connection.
 #[must_use]
 pub fn agent_client<T>(channel: T) -> AgentClient<T> {
-    AgentClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    AgentClient::new(channel).max_decoding_message_size(AGENT_UPDATE_BYTES_MAX)
 }

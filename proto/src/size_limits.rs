@@ -35,6 +35,8 @@ pub const REQUEST_BYTES_MAX: usize = 4 * MIB;
 /// The largest response of a server's unary methods and of the Workload API: all federated bundles, and as much again
 /// for the cluster's own bundle and SVIDs. Longer lists are paginated.
 pub const RESPONSE_BYTES_MAX: usize = 2 * FEDERATED_BUNDLES_BYTES_MAX;
+/// The largest message that an agent accepts: an initial update with all bundles, and 100,000 entries of up to 2.5 kB.
+pub const AGENT_UPDATE_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 240 * MIB;
 
 const _: () = assert!(STATEMENT_REQUEST_BYTES_MAX <= REQUEST_BYTES_MAX);
 const _: () = assert!(STATEMENT_BYTES_MAX <= GRPC_DEFAULT_BYTES_MAX);

@@ -30,7 +30,7 @@ use crate::{
 const OWN: &str = "spiffe://example.org";
 const FOREIGN: &str = "spiffe://partner.test";
 
-async fn x509_bundles(
+pub async fn x509_bundles(
     client: &mut BrokerClient,
     reference: Option<WorkloadReference>,
 ) -> Result<Streaming<X509BundlesResponse>, Status> {
@@ -39,7 +39,7 @@ async fn x509_bundles(
     Ok(answer.into_inner())
 }
 
-async fn jwt_bundles(
+pub async fn jwt_bundles(
     client: &mut BrokerClient,
     reference: Option<WorkloadReference>,
 ) -> Result<Streaming<JwtBundlesResponse>, Status> {

@@ -33,6 +33,7 @@ mod fuzz_seeds;
 mod harness;
 mod health;
 mod key_types;
+mod largest_bundle;
 mod lifecycle;
 mod namespaces;
 mod network;
