@@ -4,6 +4,7 @@
 //! harmless, and its successor verifies what it finds. Neither start-up nor issuance waits for the archive.
 
 mod health;
+mod indexing;
 mod job;
 mod metrics;
 mod ownership;
@@ -79,6 +80,10 @@ impl Archive {
     pub fn store(&self) -> Option<Arc<dyn ObjectStore>> {
         let store: Arc<CountingStore> = self.store.clone()?;
         Some(store)
+    }
+
+    pub(crate) fn wake_job(&self) {
+        self.read_failed.notify_one();
     }
 
     /// Reports a failed read, so that the job investigates it.

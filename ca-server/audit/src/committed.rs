@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mintmark_consensus::Consensus;
 use mintmark_consensus::store::leaves::ReadLeavesError;
+use mintmark_proto::mintmark::audit::v1::{ClockReset, Gap};
 use mintmark_proto::mintmark::state::v1::AuditStorage;
 use mintmark_state::State;
 use mintmark_tlog::Hash;
@@ -81,6 +82,19 @@ impl CommittedLeaves for CommittedLog {
                 state.released_prefix().clone(),
             )
         })
+    }
+
+    fn archive(&self) -> Archive {
+        self.released.archive()
+    }
+
+    fn clock_resets(&self) -> Vec<ClockReset> {
+        self.consensus
+            .read(|state| state.audit_storage().clock_resets.clone())
+    }
+
+    fn restore_gaps(&self) -> Vec<Gap> {
+        self.consensus.read(State::restore_gaps)
     }
 
     async fn read_released_tile(&self, level: u8, number: u64) -> Result<Vec<Hash>, LeavesError> {

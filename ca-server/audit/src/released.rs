@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mintmark_archive::{ArchiveError, VerifiedTiles};
+use mintmark_state::erased::stored_hash;
 use mintmark_tlog::Hash;
 use mintmark_tlog::tile::{TILE_HEIGHT, TILE_WIDTH};
 use parking_lot::Mutex;
@@ -37,7 +38,7 @@ pub(crate) fn tiles_before(boundary: u64, level: u8) -> u64 {
 
 /// A verifying reader of the released part of a log.
 #[derive(Debug, Default)]
-pub(crate) struct ReleasedLog {
+pub struct ReleasedLog {
     archive: Archive,
     /// Reused until the next release, because it caches the upper hash tiles.
     tiles: Mutex<Option<Arc<VerifiedTiles>>>,
@@ -46,15 +47,24 @@ pub(crate) struct ReleasedLog {
 }
 
 impl ReleasedLog {
-    pub(crate) fn new(archive: Archive) -> Self {
+    #[must_use]
+    pub fn new(archive: Archive) -> Self {
         Self {
             archive,
             ..Self::default()
         }
     }
 
+    #[must_use]
+    pub fn archive(&self) -> Archive {
+        self.archive.clone()
+    }
+
     /// Reads the start of a range of `log`, stopping early at `bytes_max` and at the first local leaf.
-    pub(crate) async fn read(
+    ///
+    /// # Errors
+    /// If the first leaf is unavailable.
+    pub async fn read(
         &self,
         log: &dyn CommittedLeaves,
         Range { start, end }: Range<u64>,
@@ -90,7 +100,13 @@ impl ReleasedLog {
     ) -> Result<Vec<Hash>, LeavesError> {
         let tiles = self.verifier_for(log, level, number)?;
         let tile = tiles.hash_tile(level, number).await;
-        tile.map_err(|error| self.report(error))
+        match tile.map_err(|error| self.report(error)) {
+            Err(error) if level == 0 && error.is_gap() => {
+                let leaves = self.bundle(&tiles, number).await?;
+                Ok(leaves.iter().map(|leaf| stored_hash(leaf)).collect())
+            }
+            tile => tile,
+        }
     }
 
     async fn bundle(&self, tiles: &VerifiedTiles, number: u64) -> Result<Vec<Bytes>, LeavesError> {

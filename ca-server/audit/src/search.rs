@@ -3,9 +3,9 @@
 //! The index divides the log into fixed-size segments, each with an inverted index from terms to leaves. A query reads
 //! a few postings per segment, and then only the candidate leaves.
 //!
-//! The index is derived solely from the leaves, never blocks writers, and is rebuilt if it is lost. A search either
-//! covers every leaf that was available when the search started, or fails. Leaves that are not indexed, such as those
-//! in the archive, are scanned.
+//! The index is derived solely from the leaves, never blocks writers, and is rebuilt if it is lost. A search covers
+//! every leaf that was available when it started, reports the others as gaps, or fails. Released leaves have their own
+//! index (`archived`), and leaves that are in neither index are scanned.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,31 +17,36 @@ use async_stream::try_stream;
 use futures_util::future::join_all;
 use futures_util::{Stream, TryStreamExt as _, stream};
 use mintmark_consensus::store::StoreError;
+use mintmark_events::gap::{add_gap, gap_of};
 use mintmark_events::query::LeafQuery;
 use mintmark_governance::permitted_scopes::PermittedScopes;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Gap, GapKind, Leaf};
 use mintmark_runtime::disk::Disk;
 use mintmark_state::erased::stored_hash;
-use mintmark_tlog::tile::TILE_WIDTH;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::archived::IndexObject;
+pub use self::gaps::accepted_losses;
 pub use self::index_file::SEARCH_FILE;
 use self::index_file::{IndexFile, LastIndexedLeaf};
 pub use self::issuances::IssuanceSample;
 use self::segment::{LeafOffset, OpenSegment, SegmentSummary};
-use self::terms::{SearchTerm, query_terms, scope_terms};
+use self::terms::{SearchTerm, scope_terms};
 pub use self::window::remove_index_if_disk_is_full;
 use super::tail::{
     CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, read_when_stored,
 };
 
+pub mod archived;
 mod bounds;
+mod gaps;
 mod index_file;
 mod issuances;
+mod plan;
 mod segment;
 mod terms;
 mod window;
@@ -97,6 +102,13 @@ pub struct FoundLeaf {
     pub leaf: Leaf,
 }
 
+/// Consecutive results, and the gaps that the search has passed since the previous batch.
+#[derive(Debug, Default)]
+pub struct SearchBatch {
+    pub found: Vec<FoundLeaf>,
+    pub gaps: Vec<Gap>,
+}
+
 /// This server's search index. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct SearchIndex {
@@ -106,6 +118,10 @@ pub struct SearchIndex {
     shared: Arc<Mutex<IndexedLeaves>>,
     /// The size of the log up to which searches can run.
     size: watch::Sender<u64>,
+    /// Objects of the archive's index that searches found missing or altered.
+    damaged_objects: Arc<Mutex<BTreeSet<IndexObject>>>,
+    /// Serializes rebuilds, so that an earlier one cannot restore the terms of erased leaves.
+    rebuild_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug)]
@@ -161,12 +177,15 @@ impl SearchIndex {
             })),
             // The file's contents are not used until they have been checked against the log.
             size: watch::Sender::new(0),
+            damaged_objects: Arc::default(),
+            rebuild_lock: Arc::default(),
         };
         let keeper = IndexUpdater {
             index: index.clone(),
             folder: folder.to_owned(),
             margin_bytes: window::WRITE_MARGIN_BYTES,
             last_indexed_leaf: mark,
+            upgraded_segments: 0,
         };
         Ok((index, keeper))
     }
@@ -179,7 +198,7 @@ impl SearchIndex {
     ) -> impl Stream<Item = Result<FoundLeaf, SearchError>> + Send + use<> {
         let batches = self.find_within(&PermittedScopes::everywhere(), query, from_end);
         batches
-            .map_ok(|batch| stream::iter(batch.into_iter().map(Ok)))
+            .map_ok(|batch| stream::iter(batch.found.into_iter().map(Ok)))
             .try_flatten()
     }
 
@@ -193,41 +212,75 @@ impl SearchIndex {
         scopes: &PermittedScopes,
         query: LeafQuery,
         from_end: bool,
-    ) -> impl Stream<Item = Result<Vec<FoundLeaf>, SearchError>> + Send + use<> {
+    ) -> impl Stream<Item = Result<SearchBatch, SearchError>> + Send + use<> {
         let index = self.clone();
         // Whether an agent is visible depends on its current node names, which the index does not know.
         let visible = scope_terms(scopes).map(|terms| [terms, vec![SearchTerm::nodes()]].concat());
         try_stream! {
             let size = index.caught_up().await?;
-            let mut left = index.bounds(&query, size).await?;
-            while !left.is_empty() {
+            let mut ranges = Box::pin(index.bounds(&query, size)).await?;
+            let mut gaps = index.gaps_around(&ranges, &query).await;
+            if !from_end {
+                ranges.reverse();
+            }
+            while let Some(mut left) = ranges.pop() {
+                if query.request().before_index != 0 {
+                    left.end = left.end.min(query.request().before_index);
+                }
+                if left.is_empty() {
+                    continue;
+                }
                 let part = index.take_part(&mut left, from_end);
-                let mut runs = index.plan(&part, &query, visible.as_deref()).await?;
+                ranges.push(left);
+                let mut runs = Box::pin(index.plan(&part, &query, visible.as_deref(), &mut gaps)).await?;
                 if from_end {
                     runs.reverse();
                 }
                 let is_archived = part.start < index.first_local();
-                for batch in runs.chunks(if is_archived { ARCHIVE_READS_MAX } else { READS_MAX }) {
-                    let mut reads = Vec::new();
-                    for run in batch {
-                        reads.push(index.fitting(run.clone(), &query));
+                for runs in runs.chunks(if is_archived { ARCHIVE_READS_MAX } else { READS_MAX }) {
+                    let mut batch = SearchBatch::default();
+                    let outcome = index.read_runs(runs, &query, from_end, &mut batch.found, &mut gaps).await;
+                    // Gaps are merged until the next result, after which the caller may stop.
+                    if !batch.found.is_empty() {
+                        batch.gaps = index.date_gaps(std::mem::take(&mut gaps), &query, size).await;
                     }
-                    let mut results = Vec::new();
-                    for found in join_all(reads).await {
-                        // The results before a failure may be all that the caller needs.
-                        if found.is_err() {
-                            yield std::mem::take(&mut results);
-                        }
-                        let mut found = found?;
-                        if from_end {
-                            found.reverse();
-                        }
-                        results.extend(found);
-                    }
-                    yield results;
+                    // The results before a failure may be all that the caller needs.
+                    yield batch;
+                    outcome?;
                 }
             }
+            let gaps = index.date_gaps(gaps, &query, size).await;
+            yield SearchBatch { found: Vec::new(), gaps };
         }
+    }
+
+    /// Reads runs concurrently, and collects their results up to the first failure.
+    async fn read_runs(
+        &self,
+        runs: &[CandidateRun],
+        query: &LeafQuery,
+        from_end: bool,
+        found: &mut Vec<FoundLeaf>,
+        gaps: &mut Vec<Gap>,
+    ) -> Result<(), SearchError> {
+        let reads = Vec::from_iter(runs.iter().map(|run| self.read_matches(run.clone(), query)));
+        for read in join_all(reads).await {
+            let mut read = read?;
+            if from_end {
+                read.found.reverse();
+            }
+            found.extend(read.found);
+            read.gaps.into_iter().for_each(|gap| add_gap(gaps, gap));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn segment_width(&self) -> u64 {
+        self.leaves_per_segment.max(1).into()
+    }
+
+    pub(crate) fn take_damaged_objects(&self) -> BTreeSet<IndexObject> {
+        std::mem::take(&mut self.damaged_objects.lock())
     }
 
     /// Returns the first leaf that servers have not released.
@@ -240,56 +293,6 @@ impl SearchIndex {
     fn covered(&self) -> Range<u64> {
         let indexed = self.indexed();
         indexed.first_leaf..indexed.open_leaves(self.leaves_per_segment.into()).end
-    }
-
-    /// Splits off one end of a non-empty range, up to the nearest boundary of a segment, the index or the archive.
-    fn take_part(&self, left: &mut Range<u64>, from_end: bool) -> Range<u64> {
-        let width = u64::from(self.leaves_per_segment.max(1));
-        let cuts = [
-            (left.start / width).saturating_add(1).saturating_mul(width),
-            left.end.saturating_sub(1) / width * width,
-            self.covered().start,
-            self.covered().end,
-            self.first_local(),
-        ];
-        let Range { start, end } = *left;
-        let cuts = cuts.into_iter().filter(|cut| start < *cut && *cut < end);
-        if from_end {
-            left.end = cuts.max().unwrap_or(start);
-            left.end..end
-        } else {
-            left.start = cuts.min().unwrap_or(end);
-            start..left.start
-        }
-    }
-
-    /// Returns the leaves to read in a part of one segment: the candidates if it is indexed, and otherwise all of them.
-    async fn plan(
-        &self,
-        part: &Range<u64>,
-        query: &LeafQuery,
-        visible: Option<&[SearchTerm]>,
-    ) -> Result<Vec<CandidateRun>, SearchError> {
-        let is_indexed = || {
-            let covered = self.covered();
-            covered.start <= part.start && part.end <= covered.end
-        };
-        if is_indexed() {
-            let number = self.segments(part).start;
-            let mut candidates = Vec::new();
-            if self.may_hold(number, query) {
-                candidates = self.candidates(number, &query_terms(query), part).await?;
-                self.retain_in_scope(number, visible, &mut candidates)
-                    .await?;
-            }
-            // If the segment was released during the lookup, candidates may be missing.
-            if is_indexed() {
-                return Ok(runs(candidates));
-            }
-        }
-        let leaves: Vec<u64> = part.clone().collect();
-        let bundles = leaves.chunk_by(|one, next| one / TILE_WIDTH == next / TILE_WIDTH);
-        Ok(bundles.flat_map(|bundle| runs(bundle.to_vec())).collect())
     }
 
     /// Waits until the index covers the log's current size.
@@ -410,32 +413,43 @@ impl SearchIndex {
         read.unwrap_or(Err(INTERRUPTED))
     }
 
-    /// Reads a run and returns its matching leaves.
-    async fn fitting(
+    /// Reads a run, and returns its matching leaves and its undated gaps.
+    async fn read_matches(
         &self,
         run: CandidateRun,
         query: &LeafQuery,
-    ) -> Result<Vec<FoundLeaf>, SearchError> {
-        let mut found = Vec::new();
+    ) -> Result<SearchBatch, SearchError> {
+        let mut batch = SearchBatch::default();
         let mut next = run.first;
         while next <= run.last {
             let end = run.last.saturating_add(1);
-            let read = read_when_stored(&*self.leaves, next, end, CHUNK_BYTES_MAX).await?;
-            for (index, bytes) in (next..).zip(&read) {
-                if run.wanted.binary_search(&index).is_err() {
+            let read = match read_when_stored(&*self.leaves, next, end, CHUNK_BYTES_MAX).await {
+                Err(error) if error.is_gap() && query.request().report_gaps => {
+                    let gap = self.gap_at(next, &error);
+                    next = gap.end;
+                    add_gap(&mut batch.gaps, gap);
                     continue;
                 }
-                let Ok(leaf) = Leaf::decode(&**bytes) else {
+                read => read?,
+            };
+            for (index, bytes) in (next..).zip(&read) {
+                if !run.wanted.is_empty() && run.wanted.binary_search(&index).is_err() {
                     continue;
-                };
-                if query.matches(&leaf) {
-                    let bytes = bytes.clone();
-                    found.push(FoundLeaf { bytes, leaf });
+                }
+                let mut report = |kind| add_gap(&mut batch.gaps, gap_of(kind, index..index + 1));
+                match Leaf::decode(&**bytes) {
+                    Ok(leaf) if query.matches(&leaf) => batch.found.push(FoundLeaf {
+                        bytes: bytes.clone(),
+                        leaf,
+                    }),
+                    Ok(leaf) if query.may_have_matched(&leaf) => report(GapKind::Erased),
+                    Ok(_) => {}
+                    Err(_) => report(GapKind::Unreadable),
                 }
             }
             next = next.saturating_add(read.len() as u64);
         }
-        Ok(found)
+        Ok(batch)
     }
 
     /// Rebuilds the full segments in a range of erased leaves. Returns the first leaf of any segment whose rebuild is
@@ -457,6 +471,7 @@ impl SearchIndex {
             if end <= next.max(self.first_local()) {
                 continue;
             }
+            let _rebuilding = self.rebuild_lock.lock().await;
             let mut segment = OpenSegment::starting_at(next - first);
             while next < end {
                 let read = read_when_stored(&*self.leaves, next, end, CHUNK_BYTES_MAX).await?;
@@ -512,7 +527,18 @@ impl SearchIndex {
 struct CandidateRun {
     first: u64,
     last: u64,
+    /// Empty if every leaf is a candidate.
     wanted: Vec<u64>,
+}
+
+impl CandidateRun {
+    fn whole(leaves: Range<u64>) -> Self {
+        Self {
+            first: leaves.start,
+            last: leaves.end.saturating_sub(1),
+            wanted: Vec::new(),
+        }
+    }
 }
 
 fn runs(candidates: Vec<u64>) -> Vec<CandidateRun> {
@@ -543,6 +569,8 @@ pub struct IndexUpdater {
     folder: PathBuf,
     margin_bytes: u64,
     last_indexed_leaf: Option<LastIndexedLeaf>,
+    /// The segments before this number have all the terms of this release.
+    upgraded_segments: u64,
 }
 
 impl IndexUpdater {
@@ -565,7 +593,13 @@ impl IndexUpdater {
                     if std::mem::take(&mut is_failing) {
                         tracing::info!("audit log indexing has recovered");
                     }
-                    self.index.leaves.wait_for_growth(size).await;
+                    match self.upgrade_next_segment().await {
+                        Ok(true) => {}
+                        Ok(false) => self.index.leaves.wait_for_growth(size).await,
+                        Err(error) => {
+                            tracing::debug!(%error, "failed to rebuild a segment of the search index")
+                        }
+                    }
                     tokio::time::sleep(LINGER).await;
                 }
                 Err(SearchError::Leaves(LeavesError::NotFetchedYet(leaf))) => {
@@ -580,6 +614,23 @@ impl IndexUpdater {
                 }
             }
         }
+    }
+
+    /// Rebuilds one segment that an older release wrote, and returns false if none is left. Searches scan such
+    /// segments, so one that fails is left until the next start.
+    async fn upgrade_next_segment(&mut self) -> Result<bool, SearchError> {
+        let width = self.index.segment_width();
+        let covered = self.index.covered();
+        for number in self.upgraded_segments.max(covered.start / width)..covered.end / width {
+            self.upgraded_segments = number + 1;
+            if !self.index.indexes_placeholders(number).await? && !self.lacks_space_for(width) {
+                self.index
+                    .reindex_erased(number * width..(number + 1) * width)
+                    .await?;
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Reopens the index file, which is unusable after a failed write.

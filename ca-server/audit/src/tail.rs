@@ -13,12 +13,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::Stream;
 use mintmark_archive::ArchiveError;
+use mintmark_proto::mintmark::audit::v1::{ClockReset, Gap};
 use mintmark_proto::mintmark::state::v1::AuditStorage;
 use mintmark_state::erased::stored_hash;
 use mintmark_tlog::Hash;
 use mintmark_tlog::prefix::TreePrefix;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
+
+use crate::archive::Archive;
 
 pub const CHUNK_LEAVES_MAX: u64 = 1_000;
 /// Soft limit on the size of a chunk. The last leaf may push a chunk over it. The value is well below the default 4 MiB
@@ -47,13 +50,25 @@ pub enum LeavesError {
     },
     #[error("cannot read audit events")]
     Store(#[source] Box<dyn Error + Send + Sync>),
-    #[error("audit events before {first_available} were dropped without being archived")]
+    #[error("audit events before {first_available} were dropped or have expired")]
     Dropped { first_available: u64 },
     #[error("cannot read the audit archive")]
     Archive(#[source] ArchiveError),
     /// The leaves were released, and this reader has no archive.
     #[error("these audit events are no longer stored on this server")]
     NoArchive,
+}
+
+impl LeavesError {
+    /// Returns true if only particular bundles are unavailable, so that a reader can continue after them.
+    #[must_use]
+    pub fn is_gap(&self) -> bool {
+        match self {
+            Self::Dropped { .. } => true,
+            Self::Archive(error) => error.damaged_path().is_some(),
+            _ => false,
+        }
+    }
 }
 
 /// A source of committed leaves.
@@ -90,6 +105,19 @@ pub trait CommittedLeaves: Send + Sync + Debug {
     /// Returns where the released leaves are stored, and the prefix of the tree that authenticates them.
     fn storage(&self) -> (AuditStorage, TreePrefix) {
         Default::default()
+    }
+
+    fn archive(&self) -> Archive {
+        Archive::default()
+    }
+
+    fn clock_resets(&self) -> Vec<ClockReset> {
+        self.storage().0.clock_resets
+    }
+
+    /// Returns the periods whose events were lost in restores.
+    fn restore_gaps(&self) -> Vec<Gap> {
+        self.storage().0.restores
     }
 
     /// Reads and verifies a full hash tile that covers only released leaves.

@@ -9,10 +9,11 @@ use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_html::table::{Cell, Table};
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
+use mintmark_proto::mintmark::audit::v1::{Gap, GapKind, Leaf, SearchRequest};
 use mintmark_proto::spire::bundle::GetBundleRequest;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_records::leaf::DECISION_DENIED;
+use mintmark_verifier::gaps::{describe_gap, summarize_gaps};
 use mintmark_verifier::search::search_leaves;
 use mintmark_verifier::server::{audit_client, fetch_log_info};
 use tonic::transport::Channel;
@@ -41,6 +42,7 @@ pub const FIELDS: &[Field] = &[
 #[derive(Debug)]
 pub struct Events {
     pub leaves: Vec<Leaf>,
+    pub gaps: Vec<Gap>,
     pub has_more: bool,
     names: EventNames,
     /// The search that found the most events.
@@ -64,11 +66,20 @@ impl Events {
         };
         let searches = directory.searches(query, connection.now())?;
         let before = parse_position(query.get("before"));
+        // After a reset of the clock, older events can have later times.
+        let is_chronological = before.is_none()
+            || fetch_log_info(&audit_client(channel), Consistency::Local)
+                .await?
+                .clock_resets
+                .is_empty();
         let runs = searches.iter().map(|search| {
-            let search = page_request(search, before, limit);
-            Box::pin(run_search(connection, channel, search, before))
+            let mut page = page_request(search, before, limit);
+            if !is_chronological {
+                page.until_ms = search.until_ms;
+            }
+            Box::pin(run_search(connection, channel, page, before))
         });
-        let results = try_join_all(runs).await?;
+        let (results, gaps): (Vec<_>, Vec<_>) = try_join_all(runs).await?.into_iter().unzip();
         let best = searches.into_iter().zip(&results);
         let best = best.min_by_key(|(_, leaves)| Reverse(leaves.len()));
         let search = best.map(|(search, _)| search).unwrap_or_default();
@@ -80,6 +91,7 @@ impl Events {
         Ok(Self {
             names: EventNames::fetch(channel, directory.operators, &leaves).await,
             leaves,
+            gaps: gaps.concat(),
             has_more,
             search,
         })
@@ -145,7 +157,7 @@ pub async fn list_changes(
     arguments.extend(["--latest".to_owned(), PAGE_SIZE.to_string()]);
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     Ok(PageContent {
-        summary: describe_omitted_events(channel, events.search.local_only).await?,
+        summary: describe_omitted_events(channel, events.search.local_only, &events.gaps).await?,
         tables: vec![events.table("", empty_message)],
         links: older.into_iter().collect(),
         command: connection.command(&arguments),
@@ -157,6 +169,7 @@ pub async fn list_changes(
 pub async fn describe_omitted_events(
     channel: &Channel,
     local_only: bool,
+    gaps: &[Gap],
 ) -> Result<String, Failure> {
     let info = fetch_log_info(&audit_client(channel), Consistency::Local).await?;
     let (available, local) = (info.first_available, info.first_local);
@@ -165,7 +178,16 @@ pub async fn describe_omitted_events(
     });
     let dropped = (available > 0)
         .then(|| format!("The cluster dropped the events before event {available}."));
-    Ok(Vec::from_iter(archived.into_iter().chain(dropped)).join(" "))
+    let gaps = summarize_gaps(gaps)
+        .into_iter()
+        .filter(|gap| gap.kind() != GapKind::Dropped);
+    let gaps = gaps.map(|gap| {
+        format!(
+            "This page may be incomplete, because {}.",
+            describe_gap(&gap)
+        )
+    });
+    Ok(Vec::from_iter(archived.into_iter().chain(dropped).chain(gaps)).join(" "))
 }
 
 /// Lists the latest changes to an agent, an entry or an identity.
@@ -177,7 +199,12 @@ pub async fn recent_events(
 ) -> Result<Table, Failure> {
     let query = Query::from([("about", about)]);
     let events = Events::find(connection, channel, &query, limit).await?;
-    Ok(events.table("Recent audit events", "No recent change is visible to you."))
+    let heading = if events.gaps.is_empty() {
+        "Recent audit events"
+    } else {
+        "Recent audit events (some may be missing; see the audit log)"
+    };
+    Ok(events.table(heading, "No recent change is visible to you."))
 }
 
 /// Parses the time and index of the last event on the previous page.
@@ -197,6 +224,7 @@ fn page_request(search: &SearchRequest, before: Option<(i64, u64)>, limit: usize
         until_ms,
         limit: limit.saturating_add(skipped).saturating_add(1) as u64,
         from_end: true,
+        before_index: before.map_or(0, |(_, index)| index),
         ..search.clone()
     }
 }
@@ -206,7 +234,7 @@ pub async fn run_search(
     channel: &Channel,
     search: SearchRequest,
     before: Option<(i64, u64)>,
-) -> Result<Vec<Leaf>, Failure> {
+) -> Result<(Vec<Leaf>, Vec<Gap>), Failure> {
     let mut leaves = Vec::new();
     let take = |leaf: Leaf| {
         if before.is_none_or(|(_, index)| leaf.index < index) {
@@ -214,8 +242,8 @@ pub async fn run_search(
         }
         Ok(())
     };
-    search_leaves(audit_client(channel), search, connection.consistency, take).await?;
-    Ok(leaves)
+    let gaps = search_leaves(audit_client(channel), search, connection.consistency, take).await?;
+    Ok((leaves, gaps))
 }
 
 /// Renders an actor's name as a link to the actor's events.

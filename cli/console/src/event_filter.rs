@@ -149,7 +149,7 @@ impl Directory {
             actions: actions.clone(),
             since_ms,
             until_ms,
-            // The archive has no index, so only an explicit request scans it.
+            // The archive is slower, so only an explicit request searches it.
             local_only: query.get("archive").is_empty() && since_ms == 0 && until_ms == 0,
             ..SearchRequest::default()
         });

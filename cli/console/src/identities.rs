@@ -10,7 +10,7 @@ use mintmark_html::table::{Cell, Table};
 use mintmark_html::text::{count, format_number};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
+use mintmark_proto::mintmark::audit::v1::{Gap, Leaf, SearchRequest};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
 use mintmark_proto::spire::entry::CountEntriesRequest;
@@ -113,10 +113,10 @@ pub async fn show_identity(
         Box::pin(held_svids(connection, channel, id)),
         Box::pin(recent_events(connection, channel, id, RECENT_EVENTS_MAX)),
     );
-    let (registered, held) = (registered?.matches, held?);
+    let (registered, (held, gaps)) = (registered?.matches, held?);
     let holders = Holders::look_up(&registered, &held, connection, channel).await;
     let summary = summary(id, registered.len(), held.len());
-    let omitted = describe_omitted_events(channel, true).await?;
+    let omitted = describe_omitted_events(channel, true, &gaps).await?;
     Ok(PageContent {
         title: short_id(id),
         badge: Some(Cell::badge("identity", Tone::Neutral)),
@@ -168,7 +168,7 @@ async fn held_svids(
     connection: &OperatorConnection,
     channel: &Channel,
     id: &str,
-) -> Result<Vec<Leaf>, Failure> {
+) -> Result<(Vec<Leaf>, Vec<Gap>), Failure> {
     let query = SearchRequest {
         spiffe_id: id.to_owned(),
         held_at_ms: connection.now().unix_millis(),
@@ -185,8 +185,8 @@ async fn held_svids(
         }
         Ok(())
     };
-    search_leaves(audit_client(channel), query, connection.consistency, take).await?;
-    Ok(held)
+    let gaps = search_leaves(audit_client(channel), query, connection.consistency, take).await?;
+    Ok((held, gaps))
 }
 
 /// The names of the agents and operators on an identity's page.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use maud::html;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_html::table::Table;
-use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
+use mintmark_proto::mintmark::audit::v1::{Gap, Leaf, SearchRequest};
 use mintmark_verifier::search::CHANGE_ACTIONS;
 use tonic::transport::Channel;
 
@@ -46,6 +46,11 @@ pub async fn search(
         Box::pin(event_table(connection, channel, text)),
         Box::pin(matching_tables(connection, channel, text)),
     );
+    let gaps = events
+        .as_ref()
+        .map(|(_, gaps)| gaps.clone())
+        .unwrap_or_default();
+    let events = events.map(|(table, _)| table);
     let entries = entry_table("Entries", &entries?.entries, "");
     let (mut tables, mut links, mut failures) = (Vec::new(), Vec::new(), Vec::new());
     for (found, label, href) in [
@@ -79,7 +84,7 @@ pub async fn search(
         false => "",
     };
     // The search for events has already reported a failure to read the log.
-    let omitted = describe_omitted_events(channel, true)
+    let omitted = describe_omitted_events(channel, true, &gaps)
         .await
         .unwrap_or_default();
     Ok(PageContent {
@@ -97,7 +102,7 @@ async fn event_table(
     connection: &OperatorConnection,
     channel: &Channel,
     text: &str,
-) -> Result<Table, Failure> {
+) -> Result<(Table, Vec<Gap>), Failure> {
     let changes = Query::from([("about", text)]);
     let (mut events, scanned) = tokio::try_join!(
         Box::pin(Events::find(connection, channel, &changes, ROWS_MAX.into())),
@@ -117,7 +122,7 @@ async fn event_table(
         events.leaves.retain(|other| other.index != index);
         events.leaves.insert(0, leaf);
     }
-    Ok(events.table("Audit events", ""))
+    Ok((events.table("Audit events", ""), events.gaps))
 }
 
 /// Returns the recent changes whose details contain all words, such as a grant's role or a secret's name.
@@ -139,7 +144,7 @@ async fn scan_changes(
         local_only: true,
         ..SearchRequest::default()
     };
-    let mut leaves = run_search(connection, channel, search, None).await?;
+    let (mut leaves, _) = run_search(connection, channel, search, None).await?;
     let words = text.to_lowercase();
     leaves.retain(|leaf| {
         let grant = leaf.grant.iter().flat_map(|one| [&one.role, &one.scope]);

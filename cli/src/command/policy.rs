@@ -35,9 +35,8 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_records::changes::ChangeAssembler;
 use mintmark_records::format::FORMAT_NEWEST;
 use mintmark_runtime::hardening::limit_memory_and_cpu;
-use mintmark_verifier::dropped::warn_of_dropped_events;
+use mintmark_verifier::gaps::warn_of_gaps;
 use mintmark_verifier::search::read_leaves_between;
-use mintmark_verifier::server::audit_client;
 use tonic::{Code, Response};
 
 /// Limits on evaluating a policy: memory in bytes and CPU time in seconds.
@@ -254,12 +253,12 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     };
     let mut assembler = ChangeAssembler::default();
     let channel = context.args.connect_server(&context.host).await?;
-    read_leaves_between(args.since.resolve(now)..now, &channel, |leaf| {
+    let gaps = read_leaves_between(args.since.resolve(now)..now, &channel, |leaf| {
         assembler.push(leaf).into_iter().for_each(&mut add);
         Ok(())
     })
     .await?;
-    warn_of_dropped_events(&audit_client(&channel), args.since.resolve(now)).await?;
+    warn_of_gaps(&gaps);
     assembler.finish().into_iter().for_each(add);
     if partial > 0 {
         print_note(&format!(

@@ -6,9 +6,7 @@ use std::ops::Range;
 use mintmark_client::BoxFuture;
 use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
-use mintmark_verifier::dropped::DroppedEvents;
 use mintmark_verifier::search::read_leaves_between;
-use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::access::{list_access, operator_names};
@@ -51,17 +49,13 @@ impl Assessment {
             let facts = ClusterFacts::read(channel).await?;
             let mut counts = LeafCounts::new();
             let mut history = LogHistory::read(period.start, &facts, channel).await?;
-            read_leaves_between(period.clone(), channel, |leaf| {
+            let gaps = read_leaves_between(period.clone(), channel, |leaf| {
                 history.observe(&leaf);
                 counts.observe(leaf);
                 Ok(())
             })
             .await?;
-            if let Some(dropped) =
-                DroppedEvents::since(&audit_client(channel), period.start).await?
-            {
-                history.exclude(dropped);
-            }
+            gaps.into_iter().for_each(|gap| history.exclude(gap));
             let prover = LogProver::connect(channel).await?;
             let cluster = facts.cluster_wide.as_ref();
             let development = cluster.map(|cluster| cluster.settings().development);

@@ -7,9 +7,9 @@ use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_html::text::count;
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
+use mintmark_proto::mintmark::audit::v1::{Gap, GapKind, Leaf, SearchRequest};
 use mintmark_records::erased::LOST_LEAF_ACTION;
-use mintmark_verifier::dropped::DroppedEvents;
+use mintmark_verifier::gaps::{describe_gap, is_damaged_object, restore_gaps, summarize_gaps};
 use mintmark_verifier::search::search_leaves;
 use mintmark_verifier::server::{audit_client, fetch_log_info, first_event_time};
 use tonic::transport::Channel;
@@ -30,6 +30,8 @@ pub struct LogHistory {
     is_restore_unconfirmed: bool,
     /// Whether the caller's role hides restores, erased events and the start of the log.
     is_scoped: bool,
+    /// The other gaps in the requested period.
+    gaps: Vec<Gap>,
     erased: u64,
     lost: u64,
     newer: u64,
@@ -46,7 +48,19 @@ impl LogHistory {
         // A report on the local events must not depend on the archive.
         let mut begins_at = first_event_time(&client, info.first_local).await?;
         if info.first_available < info.first_local && begins_at.is_none_or(|local| local > since) {
-            begins_at = first_event_time(&client, info.first_available).await?;
+            begins_at = match first_event_time(&client, info.first_available).await {
+                // If these events matter, the search of the period reports them.
+                Err(failure) if is_damaged_object(&failure) => Some(since),
+                time => time?,
+            };
+        }
+        // A wrong clock may have postdated the first event.
+        for reset in info
+            .clock_resets
+            .iter()
+            .filter(|reset| reset.first >= info.first_available)
+        {
+            begins_at = begins_at.min(Some(Timestamp::from_unix_millis(reset.to_ms)));
         }
         let mut history = Self {
             begins_at,
@@ -57,6 +71,17 @@ impl LogHistory {
             return Ok(history);
         };
         history.is_restore_unconfirmed = cluster.status.hold.is_some();
+        let restores = restore_gaps(&info);
+        let is_recorded = |gap: &Gap| gap.since_ms != 0 || !gap.vkey.is_empty();
+        if info.epoch <= 1 || restores.iter().all(is_recorded) {
+            let dated = restores.iter().filter(|gap| gap.since_ms != 0);
+            let time = Timestamp::from_unix_millis;
+            history
+                .restores
+                .extend(dated.map(|gap| time(gap.since_ms)..time(gap.until_ms)));
+            return Ok(history);
+        }
+        // Only the log has the times of restores before format 9.
         // A restore performed after the period ended can still remove events from within the period.
         let query = SearchRequest {
             actions: vec!["cluster.epoch".to_owned()],
@@ -64,11 +89,16 @@ impl LogHistory {
             ..SearchRequest::default()
         };
         let mut epochs = Vec::new();
-        search_leaves(client.clone(), query, Consistency::default(), |leaf| {
+        let gaps = search_leaves(client.clone(), query, Consistency::default(), |leaf| {
             epochs.extend((leaf.decision != "denied").then_some((leaf.index, leaf.time_ms)));
             Ok(())
         })
         .await?;
+        // An unreadable event may be the record of a restore.
+        history.gaps.extend(
+            gaps.into_iter()
+                .filter(|gap| matches!(gap.kind(), GapKind::Lost | GapKind::Unreadable)),
+        );
         // The cluster state records exactly which period was lost in the latest restore. For earlier restores, estimate
         // it from the preceding event.
         if let Some(latest) = &cluster.status.rebirth {
@@ -80,22 +110,31 @@ impl LogHistory {
         for (index, time_ms) in epochs {
             let to = Timestamp::from_unix_millis(time_ms);
             let previous = index.saturating_sub(1).max(info.first_available);
-            let from = first_event_time(&client, previous).await?;
+            let from = match first_event_time(&client, previous).await {
+                Err(failure) if is_damaged_object(&failure) => Some(since),
+                time => time?,
+            };
             history.restores.push(from.unwrap_or(to)..to);
         }
         history.restores.sort_by_key(|lost| lost.end);
         Ok(history)
     }
 
-    /// Excludes the time of the dropped events from the covered period.
-    pub fn exclude(&mut self, dropped: DroppedEvents) {
-        self.dropped_before = Some(dropped.first_available);
-        // Reports show whole seconds, and the second of the first available event may have had dropped events too.
-        self.begins_at = dropped.until.map(|until| {
-            until
-                .floor_to_second()
-                .saturating_add(Duration::from_secs(1))
-        });
+    /// Records a gap in the requested period. The time of dropped events is excluded from the covered period.
+    pub fn exclude(&mut self, gap: Gap) {
+        match gap.kind() {
+            GapKind::Dropped => {
+                self.dropped_before = Some(gap.end);
+                // Reports show whole seconds, and the second of the first available event may have had dropped events too.
+                let until = Timestamp::from_unix_millis(gap.until_ms).floor_to_second();
+                if gap.until_ms != 0 {
+                    self.begins_at = Some(until.saturating_add(Duration::from_secs(1)));
+                }
+            }
+            // `restores` has these.
+            GapKind::Restored if gap.since_ms != 0 || gap.vkey.is_empty() => {}
+            _ => self.gaps.push(gap),
+        }
     }
 
     /// Records an event from the requested period.
@@ -109,14 +148,20 @@ impl LogHistory {
         }
     }
 
-    /// Returns the part of `period` between the first event and `now`, unless a restore removed all of it.
+    /// Returns the part of `period` between the first event and `now`, unless all of its events are missing.
     pub fn covered(&self, period: &Range<Timestamp>, now: Timestamp) -> Option<CoveredPeriod> {
         let (from, to) = (period.start.max(self.begins_at?), period.end.min(now));
         let removes_all = |lost: &Range<Timestamp>| lost.start < from && to <= lost.end;
-        (from < to && !self.restores.iter().any(removes_all)).then(|| CoveredPeriod {
-            since: from.floor_to_second().to_string(),
-            until: to.floor_to_second().to_string(),
-        })
+        let lacks_all = |gap: &Gap| {
+            matches!(gap.kind(), GapKind::Lost | GapKind::Unreadable)
+                && gap.since_ms < from.unix_millis()
+                && to.unix_millis() <= gap.until_ms
+        };
+        (from < to && !self.gaps.iter().any(lacks_all) && !self.restores.iter().any(removes_all))
+            .then(|| CoveredPeriod {
+                since: from.floor_to_second().to_string(),
+                until: to.floor_to_second().to_string(),
+            })
     }
 
     /// Describes each reason why the log is an incomplete record of `period`.
@@ -153,6 +198,12 @@ impl LogHistory {
                 lost.start.floor_to_second()
             )
         }));
+        for gap in summarize_gaps(&self.gaps) {
+            warnings.push(format!(
+                "The figures may be too low, because {}.",
+                describe_gap(&gap)
+            ));
+        }
         if self.is_restore_unconfirmed {
             warnings.push("The cluster is running on outdated data and awaits confirmation of a restore. Recent events are missing.".to_owned());
         }
@@ -227,14 +278,32 @@ mod tests {
     #[test]
     fn a_dropped_period_is_not_covered() {
         let mut log = log_since_day_10();
-        let until = Some(day(30).saturating_sub(Duration::from_millis(300)));
-        log.exclude(DroppedEvents {
-            first_available: 512,
-            until,
+        log.exclude(Gap {
+            kind: GapKind::Dropped.into(),
+            end: 512,
+            until_ms: day(30).unix_millis() - 300,
+            ..Gap::default()
         });
         let dropped = "dropped the audit events before event 512";
         check(&log, 20..50, Some(30..50), &["begins at", dropped]);
         check(&log, 20..30, None, &["no part", "begins at", dropped]);
+    }
+
+    #[test]
+    fn a_period_within_a_lost_object_is_not_covered() {
+        let mut log = log_since_day_10();
+        let [since_ms, until_ms] = [40, 60].map(|number| day(number).unix_millis());
+        log.exclude(Gap {
+            kind: GapKind::Lost.into(),
+            first: 256,
+            end: 512,
+            since_ms,
+            until_ms,
+            vkey: String::new(),
+        });
+        let lost = "has lost events from 256 to 511 (1970-02-10";
+        check(&log, 20..50, Some(20..50), &[lost]);
+        check(&log, 45..55, None, &["no part", lost]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::tile::{TileId, TileLevel, encode_bundle, encode_hashes, tiles_added};
 
 use crate::dropped::is_absent;
+use crate::gaps::LostEvents;
 use crate::layout::{CHECKPOINT_PATH, DROPPED_PATH, ERASED_SUFFIX, LEAF_BUNDLES_DIR};
 use crate::log_source::{LogFolder, LogSource, parse_boundary};
 use crate::server::fetch_log_info;
@@ -38,6 +39,8 @@ pub struct LogCopy {
     pub first_available: u64,
     /// Whether the copy has the events as well as their hashes.
     pub with_leaves: bool,
+    /// The copy lacks these events, because the archive had lost them.
+    pub skipped: Vec<LostEvents>,
 }
 
 /// Creates or updates the copy in `directory`. If the copy already contains events, new events are added even if
@@ -78,6 +81,7 @@ pub fn copy_log<'a>(
             new_leaves: log.size().saturating_sub(first_new),
             first_available: parse_boundary(copier.folder.read(DROPPED_PATH)?),
             with_leaves: copier.with_leaves,
+            skipped: log.skipped_events(),
         })
     })
 }
@@ -190,17 +194,7 @@ impl LogCopier<'_> {
             self.write(&id.to_string(), &encode_hashes(tile.hashes))
         })
         .await?;
-        for id in absent {
-            if let TileLevel::Hashes(level @ 1..) = id.level {
-                let (height, first, width) = id.node_range();
-                let is_dropped =
-                    first.saturating_add(width.into()) <= log.first_available() >> height;
-                match log.tile(level, id.index).await {
-                    Err(failure) if is_dropped && is_absent(&failure) => {}
-                    tile => self.write(&id.to_string(), &encode_hashes(tile?))?,
-                }
-            }
-        }
+        self.write_remaining_hashes(log, absent).await?;
         let log = &*log;
         let markers = stream::iter(not_shown).map(|tile_index| async move {
             let is_erased = log.is_marked_erased(tile_index).await;
@@ -215,6 +209,30 @@ impl LogCopier<'_> {
                 return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
             }
             self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?;
+        }
+        Ok(())
+    }
+
+    /// Writes the upper hash tiles among `absent`, and the hashes of lost events.
+    async fn write_remaining_hashes(
+        &self,
+        log: &mut SignedLog<'_>,
+        absent: Vec<TileId>,
+    ) -> Result<(), Failure> {
+        for id in absent {
+            if let TileLevel::Hashes(level) = id.level
+                && (level > 0 || log.skipped_tiles.contains(&id.index))
+            {
+                let (height, first, width) = id.node_range();
+                let is_dropped =
+                    first.saturating_add(width.into()) <= log.first_available() >> height;
+                let is_lost = log.skipped_tiles.contains(&(id.index << height));
+                match log.tile(level, id.index).await.map(encode_hashes) {
+                    Err(failure) if is_dropped && is_absent(&failure) => {}
+                    Err(failure) if is_lost && log.is_damage(&failure) => {}
+                    tile => self.write(&id.to_string(), &tile?)?,
+                }
+            }
         }
         Ok(())
     }

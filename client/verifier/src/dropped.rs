@@ -1,15 +1,14 @@
 //! Logs whose oldest events were dropped: the event that records a drop, and the messages for users.
 
-use mintmark_client::BoxFuture;
-use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
-use mintmark_client::notice::print_note;
+use mintmark_events::gap::gap_of;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::code;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Gap, GapKind, Leaf, LogInfo};
 use mintmark_records::leaf::{ACTION_AUDIT_DROP, DECISION_ACCEPTED};
 
-use crate::server::{Client, fetch_log_info, first_event_time};
+use crate::gaps::is_damaged_object;
+use crate::server::{Client, first_event_time};
 
 /// If the leaf records a drop, returns the index of the first event that remained.
 pub(crate) fn recorded_boundary(leaf: &Leaf) -> Option<u64> {
@@ -36,57 +35,26 @@ pub(crate) fn dropped_error(what: String, first_available: u64) -> Failure {
     Failure::new("MM-3533", Exit::NotFound, what).with_reason(describe_drop(first_available))
 }
 
-/// Events that a server's log no longer has.
-#[derive(Debug, Clone, Copy)]
-pub struct DroppedEvents {
-    pub first_available: u64,
-    /// No dropped event is later than this. `None` if the caller cannot read any of the remaining events.
-    pub until: Option<Timestamp>,
-}
-
-impl DroppedEvents {
-    /// Returns the dropped events, unless all of them precede `since`. Call it after a search, so that it includes the
-    /// events that were dropped during the search.
-    pub fn since(
-        client: &Client,
-        since: Timestamp,
-    ) -> BoxFuture<'_, Result<Option<Self>, Failure>> {
-        Box::pin(async move {
-            let info = fetch_log_info(client, Consistency::Local).await?;
-            let (first_available, mut until) = (info.first_available, None);
-            if first_available == 0 {
-                return Ok(None);
-            }
-            // The local events come first, so that a recent period does not depend on the archive.
-            for start in [info.first_local, first_available] {
-                until = match first_event_time(client, start).await {
-                    Err(failure) if is_dropped(&failure) => None,
-                    time => time?,
-                };
-                if until.is_some_and(|until| until < since) {
-                    return Ok(None);
-                }
-            }
-            Ok(Some(Self {
-                first_available,
-                until,
-            }))
-        })
+/// Returns the dropped events, unless all of them precede `since_ms`. It is for servers that do not report gaps.
+pub(crate) async fn dropped_since(
+    client: &Client,
+    info: &LogInfo,
+    since_ms: i64,
+) -> Result<Option<Gap>, Failure> {
+    if info.first_available == 0 {
+        return Ok(None);
     }
-}
-
-/// Prints a warning and returns true if a result for the period from `since` may lack dropped events.
-pub async fn warn_of_dropped_events(client: &Client, since: Timestamp) -> Result<bool, Failure> {
-    let Some(dropped) = DroppedEvents::since(client, since).await? else {
-        return Ok(false);
-    };
-    let time = dropped
-        .until
-        .map(|until| format!(" ({})", until.floor_to_second()));
-    print_note(&format!(
-        "warning: {}{}, so this result may be incomplete. Check an older copy or export of the log.",
-        describe_drop(dropped.first_available),
-        time.unwrap_or_default()
-    ));
-    Ok(true)
+    let mut gap = gap_of(GapKind::Dropped, 0..info.first_available);
+    // The local events come first, so that a recent period does not depend on the archive.
+    for start in [info.first_local, info.first_available] {
+        let until = match first_event_time(client, start).await {
+            Err(failure) if is_dropped(&failure) || is_damaged_object(&failure) => None,
+            time => time?.map(Timestamp::unix_millis),
+        };
+        if until.is_some_and(|until| until < since_ms) {
+            return Ok(None);
+        }
+        gap.until_ms = until.unwrap_or(0);
+    }
+    Ok(Some(gap))
 }

@@ -15,6 +15,7 @@ use mintmark_tlog::note::NoteVerifier;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{self, FilesByName};
+use crate::gaps::LostEvents;
 use crate::layout::LEAF_BUNDLES_DIR;
 
 /// The file that describes the archive's contents.
@@ -45,6 +46,12 @@ pub struct EvidenceManifest {
     /// Whether the cluster had dropped the events before `from`, some of which may belong to the period.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_drop: bool,
+    /// The leaves of the range that the file lacks, because the archive had lost them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<LostEvents>,
+    /// Other reasons why the file may lack events of the period.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// Start of the exported period.
     pub since: String,
     /// End of the exported period, exclusive.
@@ -67,6 +74,8 @@ impl EvidenceManifest {
             from: range.start,
             leaves: range.end.saturating_sub(range.start),
             follows_drop: false,
+            skipped: Vec::new(),
+            warnings: Vec::new(),
             since: period.start.to_string(),
             until: period.end.to_string(),
             made_at: made_at.to_string(),
@@ -140,8 +149,8 @@ impl Evidence {
         from..from.saturating_add(self.manifest.leaves)
     }
 
-    pub fn follows_drop(&self) -> bool {
-        self.manifest.follows_drop
+    pub fn manifest(&self) -> &EvidenceManifest {
+        &self.manifest
     }
 
     pub fn incident_document(&self) -> Option<&str> {

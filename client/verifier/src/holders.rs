@@ -1,9 +1,8 @@
 //! Finds the SVIDs of an identity that were valid at a given time, and their holders.
 
-use std::time::Duration;
-
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
+use mintmark_events::query::{ISSUE_ACTIONS, LONGEST_EXPECTED_TTL_MS};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_records::erased::LOST_LEAF_ACTION;
@@ -12,11 +11,8 @@ use mintmark_records::leaf::DECISION_DENIED;
 use crate::search::{search_leaves, search_leaves_with_notice};
 use crate::server::{Client, fetch_log_info};
 
-const ISSUANCE_ACTIONS: [&str; 2] = ["x509.issue", "jwt.issue"];
 /// Maximum number of events to examine when searching for the first issued SVID.
 const REFUSALS_MAX: u64 = 1000;
-/// Very few SVIDs have a longer TTL.
-pub const LONGEST_EXPECTED_TTL: Duration = Duration::from_secs(30 * 86_400);
 
 /// An issued SVID and its holder.
 #[derive(Debug)]
@@ -59,7 +55,7 @@ pub async fn find_held_svids(
     at: Timestamp,
     consistency: Consistency,
     before_full_scan: fn(),
-) -> Result<Vec<HeldSvid>, Failure> {
+) -> Result<(Vec<HeldSvid>, Vec<wire::Gap>), Failure> {
     let query = wire::SearchRequest {
         spiffe_id: id.to_owned(),
         held_at_ms: at.unix_millis(),
@@ -73,8 +69,9 @@ pub async fn find_held_svids(
         }
         Ok(())
     };
-    search_leaves_with_notice(client, query, consistency, before_full_scan, keep).await?;
-    Ok(held)
+    let gaps =
+        search_leaves_with_notice(client, query, consistency, before_full_scan, keep).await?;
+    Ok((held, gaps))
 }
 
 /// Returns true if any event refers to this ID, or if events have left the servers: a hint does not justify a scan
@@ -93,16 +90,16 @@ pub async fn may_be_named(
         ..wire::SearchRequest::default()
     };
     let mut is_named = false;
-    search_leaves(client, query, consistency, |_| {
+    let gaps = search_leaves(client, query, consistency, |_| {
         is_named = true;
         Ok(())
     })
     .await?;
-    Ok(is_named)
+    Ok(is_named || !gaps.is_empty())
 }
 
 /// Returns true if the result may be missing SVIDs that were issued before `at` and still valid at that time, because
-/// their events were erased or lost.
+/// their events were erased or lost. Servers before release 0.6 do not report these as gaps.
 pub async fn may_be_incomplete(
     client: Client,
     at: Timestamp,
@@ -114,10 +111,10 @@ pub async fn may_be_incomplete(
     let local_only = info.archive_erased_end <= info.first_available;
     // Events are erased oldest first, so checking the first issued SVID is enough. Denials have their own retention
     // period, and any event may be lost.
-    for actions in [&ISSUANCE_ACTIONS[..], &[LOST_LEAF_ACTION]] {
+    for actions in [&ISSUE_ACTIONS[..], &[LOST_LEAF_ACTION]] {
         let query = wire::SearchRequest {
             actions: actions.iter().copied().map(str::to_owned).collect(),
-            since_ms: at.saturating_sub(LONGEST_EXPECTED_TTL).unix_millis(),
+            since_ms: at.unix_millis().saturating_sub(LONGEST_EXPECTED_TTL_MS),
             until_ms: at.unix_millis(),
             limit: REFUSALS_MAX,
             local_only,

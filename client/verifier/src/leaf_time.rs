@@ -1,45 +1,61 @@
-//! Finds leaves by time. Leaves are in chronological order, which allows a binary search.
+//! Finds the verified leaves of a period by bisection.
+
+use std::ops::Range;
 
 use mintmark_client::failure::Failure;
+use mintmark_events::timeline::{OrderedRun, TimeBisection, ordered_runs};
 use mintmark_identity::clock::Timestamp;
+use mintmark_records::erased::LOST_LEAF_ACTION;
 use mintmark_tlog::tile::TILE_WIDTH;
 
 use crate::leaf;
-use crate::signed_log::{LeafContents, SignedLog};
+use crate::signed_log::{SignedLog, TileLeaves};
 
-/// Returns the index of the first available leaf at or after `time`, or the size of the log if there is none.
-pub async fn first_leaf_since(log: &mut SignedLog<'_>, time: Timestamp) -> Result<u64, Failure> {
-    let (mut low, mut high) = (0, log.tile_count());
-    // Compare each tile by its last leaf.
-    let mut first = log.size();
-    while low < high {
-        // Start with a server's oldest local tile, so that a recent time does not depend on the archive.
-        let middle = match log.first_local_tile {
-            local if low < local && local < high => local,
-            _ => low.midpoint(high),
-        };
-        let (mut fitting, mut has_earlier) = (None, false);
-        log.read([middle], LeafContents::Required, |stretch| {
-            for (index, bytes) in stretch.leaves() {
+pub(crate) fn in_millis(period: &Range<Timestamp>) -> Range<i64> {
+    period.start.unix_millis()..period.end.unix_millis()
+}
+
+/// Returns the ordered runs that overlap a period, each narrowed to the leaves that may belong to it. This includes
+/// unreadable leaves at either end, so that reading the result reveals them.
+pub(crate) async fn leaves_of_period(
+    log: &mut SignedLog<'_>,
+    period: &Range<Timestamp>,
+) -> Result<Vec<OrderedRun>, Failure> {
+    let period = in_millis(period);
+    let mut runs = ordered_runs(&log.info.clock_resets, log.size());
+    runs.retain(|run| run.overlaps(&period));
+    for run in &mut runs {
+        let available = run.events.start.max(log.info.first_available)..run.events.end;
+        let start = locate(log, available, period.start).await?.start;
+        run.events = start..locate(log, start..run.events.end, period.end).await?.end;
+    }
+    Ok(runs)
+}
+
+async fn locate(
+    log: &mut SignedLog<'_>,
+    events: Range<u64>,
+    time_ms: i64,
+) -> Result<Range<u64>, Failure> {
+    // Start with a server's oldest local tile, so that a recent time does not depend on the archive.
+    let mut first_probe =
+        Some(log.info.first_local).filter(|local| *local > 0 && events.contains(local));
+    let mut search = TimeBisection::new(events);
+    while let Some(probe) = first_probe.take().or_else(|| search.next_probe()) {
+        let mut on_tile = |tile: TileLeaves<'_>| {
+            for (index, bytes) in tile.leaves() {
                 let leaf = leaf::read_hashed_leaf(index, bytes)?;
-                if leaf.time_ms >= time.unix_millis() {
-                    fitting = Some(index);
-                    break;
+                if !leaf::is_undecoded(&leaf) && leaf.action != LOST_LEAF_ACTION {
+                    search.record(index, leaf.time_ms < time_ms);
                 }
-                has_earlier |= !leaf::is_undecoded(&leaf);
             }
             Ok(())
-        })
-        .await?;
-        match fitting {
-            Some(index) if has_earlier => return Ok(index),
-            Some(index) => {
-                first = index;
-                high = middle;
-            }
-            None => low = middle.saturating_add(1),
+        };
+        log.read_if_intact(probe / TILE_WIDTH, &mut on_tile).await?;
+        if search.undecided().contains(&probe) {
+            let first = probe - probe % TILE_WIDTH;
+            search.record_unreadable(first..first + TILE_WIDTH);
         }
     }
-    debug_assert!(first <= log.size() && first / TILE_WIDTH <= log.tile_count());
-    Ok(first)
+    Ok(search.undecided())
 }

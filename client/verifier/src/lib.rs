@@ -14,6 +14,7 @@ pub mod dropped;
 pub mod evidence;
 pub mod export;
 mod full_scan;
+pub mod gaps;
 pub mod holders;
 mod layout;
 pub mod leaf;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mintmark_archive::{ArchiveUrl, ArchivedLog};
+use mintmark_archive::{ArchiveError, ArchiveUrl, ArchivedLog};
 use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
@@ -143,6 +143,9 @@ impl LogSource {
             Self::Folder(folder) => folder.read(name),
             Self::Archive(log, location) => match log.read(name).await {
                 Ok(content) => Ok(content.map(Vec::from)),
+                Err(error) if ArchiveError::from(error.clone()).damaged_path().is_some() => {
+                    Err(missing_file_error(self, &format!("readable {name}")).with_cause(&error))
+                }
                 Err(error) => Err(unreachable_error(location, &error)),
             },
             Self::InMemoryFiles(files) => Ok(files.get(name).cloned()),

@@ -19,6 +19,7 @@ use mintmark_tlog::{Checkpoint, leaf_hash};
 
 use crate::dropped::dropped_error;
 use crate::full_scan::OnLeaf;
+use crate::gaps::LostEvents;
 use crate::log_source::LogSource;
 use crate::logged_svid::LoggedSvid;
 use crate::placeholders::ArchivedPlaceholders;
@@ -32,6 +33,8 @@ const PROOF_PREFIX: &[u8] = b"c2sp.org/tlog-proof";
 #[derive(Debug)]
 pub struct ExpectedLeaves {
     pub range: Range<u64>,
+    /// The exceptions that an evidence file declares.
+    pub lost: Vec<LostEvents>,
     /// Subject of the leaf that authenticates the incident document.
     pub incident: Option<String>,
 }
@@ -115,6 +118,8 @@ pub struct VerifiedLog {
     pub first_available: u64,
     /// Whether a verified event records the drop. A source of hashes can only declare it.
     pub drop_verified: bool,
+    /// The accepted losses, which were not checked.
+    pub skipped: Vec<LostEvents>,
     pub with_leaves: bool,
     /// Number of leaves for which only the hash could be verified.
     pub only_hashes: u64,
@@ -139,6 +144,7 @@ pub fn verify_log<'a>(
         let mut log = SignedLog::open(source, verifier).await?;
         let held = expected.range.clone();
         log.available_leaves = held.clone();
+        log.accepted_losses.extend(&expected.lost);
         let witnesses = quorum.check(&log.note, verifier)?;
         if let Some(file) = options.seen {
             check_seen(&mut log, file, verifier, context).await?;
@@ -198,6 +204,7 @@ pub fn verify_log<'a>(
             checked,
             first_available: log.first_available(),
             drop_verified: log.verified_boundary.is_some(),
+            skipped: log.skipped_events(),
             with_leaves: read > 0,
             only_hashes: checked.saturating_sub(read),
             newer,

@@ -2,14 +2,20 @@
 //!
 //! Before the proof is returned, it is verified with the same checks that its recipient will run (`offline`). The proof
 //! includes the leaf, so only the log's public key is needed to verify it.
+//!
+//! The cluster accepts an issuance only within seconds of the SVID's start of validity. The verified events of that time
+//! therefore show that an SVID was never logged, without reading the rest of an archive or trusting an index.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use mintmark_client::BoxFuture;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_events::gap::overlaps;
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Gap, Leaf};
 use mintmark_records::erased::{is_erased, is_lost_leaf_placeholder};
 use mintmark_tlog::leaf_hash;
 use mintmark_tlog::note::NoteVerifier;
@@ -18,17 +24,18 @@ use mintmark_tlog::tile::TILE_WIDTH;
 use tonic::transport::Channel;
 
 use crate::dropped::dropped_error;
+use crate::gaps::{LostEvents, describe_gap, restore_gaps};
 use crate::leaf;
-use crate::leaf_time::first_leaf_since;
+use crate::leaf_time::{in_millis, leaves_of_period};
 use crate::log_key::fetch_verifier_key;
 use crate::log_source::LogSource;
 use crate::logged_svid::LoggedSvid;
 use crate::newer_leaf::KNOWN_VERSION;
 use crate::server::audit_client;
-use crate::signed_log::{LeafContents, SignedLog, tampered_log_error};
+use crate::signed_log::{LeafContents, SignedLog, TileLeaves, tampered_log_error};
 
-/// Maximum time by which a leaf can precede its SVID's `not before` time. This exceeds the clock skew between servers.
-const SKEW_MAX: Duration = Duration::from_secs(60);
+/// Maximum distance between a leaf and its SVID's `not before` time. It is twice what backdating and clock skew allow.
+const SKEW_MAX: Duration = Duration::from_secs(30);
 /// How many times to poll for the next checkpoint, which will include a newly issued SVID.
 const POLLS_MAX: u32 = 40;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -44,15 +51,17 @@ pub fn prove_svid<'a>(
     Box::pin(async move {
         let is_new = now.since(svid.valid_from) < RECENT_SVID_AGE;
         let (mut searched, mut erased) = (0, ErasedLeaves::default());
-        let mut dropped_before = None;
+        let (mut dropped_before, mut gaps, mut follows_restore) = (None, Vec::new(), false);
         for polls_left in (0..if is_new { POLLS_MAX } else { 1 }).rev() {
             let mut log = SignedLog::open(source, verifier).await?;
-            // A new SVID is probably in the next checkpoint, so only the last attempt scans the archive.
-            let scans_archive = polls_left == 0 && log.first_local_tile > 0;
-            if scans_archive {
-                (searched, erased) = (0, ErasedLeaves::default());
-            }
-            let found = find(&mut log, svid, searched, scans_archive, &mut erased).await?;
+            let found = match find(&mut log, source, svid, searched, &mut erased).await {
+                // A new SVID is probably in the next checkpoint, which does not depend on the archive.
+                Err(failure) if polls_left > 0 && is_archive_outage(&log, &failure) => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    continue;
+                }
+                found => found?,
+            };
             if let Some((index, leaf)) = found {
                 let proof = OfflineProof {
                     extra: leaf,
@@ -65,6 +74,20 @@ pub fn prove_svid<'a>(
                     .map_err(|e| tampered_log_error("the proof does not verify").with_cause(&e))?;
                 return Ok(proof);
             }
+            gaps.extend(log.skipped_events().iter().map(LostEvents::gap));
+            if searched == 0 {
+                // An SVID from the future was issued under a wrong clock, at an unknown time.
+                let may_have_it = |gap: &Gap| {
+                    svid.valid_from > now || overlaps(gap, in_millis(&issuance_period(svid)))
+                };
+                gaps.extend(
+                    restore_gaps(&log.info)
+                        .into_iter()
+                        .rev()
+                        .filter(may_have_it),
+                );
+            }
+            follows_restore = log.has_unknown_restores();
             dropped_before = drop_since_issuance(&mut log, svid).await?;
             searched = log.size();
             if is_new {
@@ -78,6 +101,9 @@ pub fn prove_svid<'a>(
         if let Some(first_available) = dropped_before {
             return Err(dropped_error(what, first_available));
         }
+        if let Some(gap) = gaps.first() {
+            return Err(gap_error(what, gap, svid));
+        }
         if erased.has_newer {
             return Err(leaf::undecoded_error(what));
         }
@@ -89,16 +115,46 @@ pub fn prove_svid<'a>(
             ))
             .with_next_step("look for an older proof, copy or export; `mintmark cluster settings` shows the retention periods"));
         }
-        let what = format!("{} is not in the log", svid.file.display());
-        let failure = Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
-            "none of the {searched} events searched in {} records its issuance",
-            verifier.name()
-        ));
-        Err(match is_new {
-            true => failure.with_next_step("it was issued just now: try again in a minute"),
-            false => failure,
+        let failure = not_logged_error(svid, searched, verifier);
+        Err(if is_new {
+            failure.with_next_step("it was issued just now: try again in a minute")
+        } else if follows_restore {
+            failure.with_next_step(
+                "this log follows a restore: repeat the command with the key of each earlier log",
+            )
+        } else {
+            failure
         })
     })
+}
+
+fn not_logged_error(svid: &LoggedSvid, size: u64, verifier: &NoteVerifier) -> Failure {
+    let what = format!("{} is not in the log", svid.file.display());
+    Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
+        "none of the {size} events in {} records its issuance",
+        verifier.name()
+    ))
+}
+
+fn gap_error(what: String, gap: &Gap, svid: &LoggedSvid) -> Failure {
+    let next = match gap.vkey.as_str() {
+        "" => "look for an older proof, copy or export".to_owned(),
+        vkey => format!(
+            "search the previous log in an archive or a copy: `mintmark audit prove {} --source URL --vkey '{vkey}'`",
+            svid.file.display()
+        ),
+    };
+    Failure::new("MM-3504", Exit::NotFound, what)
+        .with_reason(describe_gap(gap))
+        .with_next_step(next)
+}
+
+fn issuance_period(svid: &LoggedSvid) -> Range<Timestamp> {
+    svid.valid_from.saturating_sub(SKEW_MAX)..svid.valid_from.saturating_add(SKEW_MAX)
+}
+
+fn is_archive_outage(log: &SignedLog<'_>, failure: &Failure) -> bool {
+    matches!(failure.exit(), Exit::Unavailable | Exit::Timeout) && log.info.first_local > 0
 }
 
 /// Returns the index of the first available event if the SVID may have been issued before that event.
@@ -109,15 +165,12 @@ async fn drop_since_issuance(
     if log.first_available() == 0 {
         return Ok(None);
     }
-    let mut is_later = false;
-    log.read([log.dropped_tiles.end], LeafContents::Required, |tile| {
-        if let Some((index, bytes)) = tile.leaves().next() {
-            is_later = svid.was_issued_long_after(&leaf::read_hashed_leaf(index, bytes)?);
-        }
-        Ok(())
-    })
-    .await?;
-    Ok((!is_later).then(|| log.first_available()))
+    let runs = leaves_of_period(log, &issuance_period(svid)).await?;
+    let first_available = log.first_available();
+    Ok(runs
+        .iter()
+        .any(|run| run.events.start <= first_available)
+        .then_some(first_available))
 }
 
 /// Returns an inclusion proof for a leaf in the cluster's log, and the log's key. Waits for the next checkpoint if
@@ -203,39 +256,37 @@ impl ErasedLeaves {
 /// Finds the leaf that records an SVID's issuance, and its index. Skips leaves before `searched`.
 async fn find(
     log: &mut SignedLog<'_>,
+    source: &LogSource,
     svid: &LoggedSvid,
     searched: u64,
-    scans_archive: bool,
     erased: &mut ErasedLeaves,
 ) -> Result<Option<(u64, Vec<u8>)>, Failure> {
-    let (begin, end) = (searched / TILE_WIDTH, log.tile_count());
-    let first = match searched {
-        0 => first_leaf_since(log, svid.valid_from.saturating_sub(SKEW_MAX)).await,
-        _ => Ok(searched),
-    };
-    let likely = match first {
-        // The event may be local. If it is not, the second range reports the archive's outage.
-        Err(failure)
-            if matches!(failure.exit(), Exit::Unavailable | Exit::Timeout)
-                && log.first_local_tile > 0 =>
-        {
-            log.first_local_tile
+    let (mut ranges, mut failed) = (Vec::new(), None);
+    if searched > 0 {
+        ranges.push(searched..log.size());
+    } else {
+        match leaves_of_period(log, &issuance_period(svid)).await {
+            // The event may still be local.
+            Err(failure) if is_archive_outage(log, &failure) => {
+                failed = Some(failure);
+                ranges.push(log.info.first_local..log.size());
+            }
+            runs => ranges.extend(runs?.into_iter().map(|run| run.events)),
         }
-        index => index? / TILE_WIDTH,
-    };
-    let likely = likely.max(begin).min(end);
-    let begin = match scans_archive {
-        true => begin,
-        false => begin.max(log.first_local_tile),
-    };
-    // Search the likely range first, then fall back to the unlikely range in case a clock was wrong.
-    for tiles in [likely..end, begin..likely] {
-        let mut found = None;
-        for number in tiles {
-            if log.dropped_tiles.contains(&number) {
+        // A bisection can miss the event if the clock was reset. A copy is cheap enough to search in any case.
+        if log.has_unknown_restores() || matches!(source, LogSource::Folder(_) | LogSource::Web(_))
+        {
+            ranges.push(0..log.size());
+        }
+    }
+    let mut visited = BTreeSet::new();
+    for events in ranges.into_iter().filter(|events| !events.is_empty()) {
+        for number in events.start / TILE_WIDTH..events.end.div_ceil(TILE_WIDTH) {
+            if log.dropped_tiles.contains(&number) || !visited.insert(number) {
                 continue;
             }
-            log.read([number], LeafContents::Required, |tile| {
+            let mut found = None;
+            let mut on_tile = |tile: TileLeaves<'_>| {
                 for (index, bytes) in tile.leaves() {
                     let leaf = leaf::read_hashed_leaf(index, bytes)?;
                     if svid.is_recorded_in(&leaf) {
@@ -244,15 +295,23 @@ async fn find(
                     erased.see(bytes, &leaf, svid);
                 }
                 Ok(())
-            })
-            .await?;
+            };
+            // After one failure, only a match can change the outcome.
+            if failed.is_some() {
+                log.read_if_intact(number, &mut on_tile).await?;
+            } else {
+                match log.read([number], LeafContents::Required, on_tile).await {
+                    Err(failure) if log.is_damage(&failure) => failed = Some(failure),
+                    read => read?,
+                }
+            }
             if found.is_some() {
                 return Ok(found);
             }
         }
         erased.end_run();
     }
-    Ok(None)
+    failed.map_or(Ok(None), Err)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Searches the audit log of a server.
 //!
 //! Searches use the server's index. If the server is too old to have an index or is still building it, the client falls
-//! back to scanning the leaves, which yields the same results.
+//! back to scanning the leaves, which yields the same results. Every search also returns its gaps, which the caller
+//! must report.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,13 +11,16 @@ use mintmark_client::BoxFuture;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
-use mintmark_events::query::trim_serial;
+use mintmark_events::gap::{add_gap, overlaps};
+use mintmark_events::query::{LeafQuery, trim_serial};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::code;
-use mintmark_proto::mintmark::audit::v1 as wire;
+use mintmark_proto::mintmark::audit::v1::{self as wire, Gap};
 use tonic::Code;
 use tonic::transport::Channel;
 
+use crate::dropped::dropped_since;
+use crate::gaps::restore_gaps;
 use crate::server::{Client, audit_client, fetch_log_info};
 use crate::{full_scan, leaf};
 
@@ -77,19 +81,34 @@ pub async fn read_leaves_between(
     time_range: Range<Timestamp>,
     channel: &Channel,
     mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
-) -> Result<(), Failure> {
+) -> Result<Vec<Gap>, Failure> {
     let query = wire::SearchRequest {
         since_ms: time_range.start.unix_millis(),
         until_ms: time_range.end.unix_millis(),
         ..wire::SearchRequest::default()
     };
-    full_scan::scan_leaves(
-        audit_client(channel),
-        query,
-        Consistency::default(),
-        &mut on_leaf,
-    )
-    .await
+    let (client, consistency) = (audit_client(channel), Consistency::default());
+    let info = fetch_log_info(&client, consistency).await?;
+    // A scan also returns leaves that the server cannot decode, but only a search can continue after a gap.
+    if info.first_available < info.first_local || !info.clock_resets.is_empty() {
+        return search(client, query, consistency, || {}, &mut on_leaf).await;
+    }
+    let mut gaps =
+        full_scan::scan_leaves(client.clone(), query.clone(), consistency, &mut on_leaf).await?;
+    gaps.extend(Box::pin(unreported_gaps(&client, query)).await?);
+    Ok(gaps)
+}
+
+/// Returns the drops and restores that affect a query. Call it afterwards, so that it includes concurrent drops.
+async fn unreported_gaps(client: &Client, query: wire::SearchRequest) -> Result<Vec<Gap>, Failure> {
+    let info = fetch_log_info(client, Consistency::Local).await?;
+    let (local_only, period) = (query.local_only, LeafQuery::from(query).period_of_gaps(0));
+    let mut gaps = restore_gaps(&info);
+    gaps.retain(|gap| overlaps(gap, period.clone()));
+    if !local_only {
+        gaps.extend(dropped_since(client, &info, period.start).await?);
+    }
+    Ok(gaps)
 }
 
 /// Calls `on_leaf` for each matching leaf.
@@ -98,7 +117,7 @@ pub async fn search_leaves(
     query: wire::SearchRequest,
     consistency: Consistency,
     mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
-) -> Result<(), Failure> {
+) -> Result<Vec<Gap>, Failure> {
     search(client, query, consistency, || {}, &mut on_leaf).await
 }
 
@@ -110,7 +129,7 @@ pub async fn search_leaves_with_notice(
     consistency: Consistency,
     before_full_scan: fn(),
     mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure> + Send,
-) -> Result<(), Failure> {
+) -> Result<Vec<Gap>, Failure> {
     let search = search(
         client.clone(),
         query,
@@ -123,8 +142,8 @@ pub async fn search_leaves_with_notice(
 
 fn explain_if_slow(
     client: Client,
-    mut search: BoxFuture<'_, Result<(), Failure>>,
-) -> BoxFuture<'_, Result<(), Failure>> {
+    mut search: BoxFuture<'_, Result<Vec<Gap>, Failure>>,
+) -> BoxFuture<'_, Result<Vec<Gap>, Failure>> {
     Box::pin(async move {
         let info = async {
             tokio::time::sleep(SLOW_SEARCH).await;
@@ -136,7 +155,7 @@ fn explain_if_slow(
         };
         if info.first_available < info.first_local {
             print_note(&format!(
-                "still searching: the events before event {} are in the archive, which has no index; a shorter period is faster",
+                "still searching: the events before event {} are in the archive; a shorter period is faster",
                 info.first_local
             ));
         }
@@ -145,40 +164,80 @@ fn explain_if_slow(
 }
 
 fn search(
+    client: Client,
+    mut query: wire::SearchRequest,
+    consistency: Consistency,
+    before_full_scan: fn(),
+    on_leaf: full_scan::OnLeaf<'_>,
+) -> BoxFuture<'_, Result<Vec<Gap>, Failure>> {
+    Box::pin(async move {
+        query.report_gaps = true;
+        let (mut count, mut last_ms) = (0, 0);
+        let mut on_leaf = |leaf: wire::Leaf| {
+            (count, last_ms) = (count + 1, leaf.time_ms);
+            on_leaf(leaf)
+        };
+        let (mut gaps, is_reported) = receive(
+            client.clone(),
+            query.clone(),
+            consistency,
+            before_full_scan,
+            &mut on_leaf,
+        )
+        .await?;
+        // A full list of the latest events does not depend on earlier ones.
+        if query.from_end && count > 0 && count == query.limit {
+            query.since_ms = last_ms;
+            gaps.retain(|gap| overlaps(gap, last_ms..i64::MAX));
+        }
+        if !is_reported {
+            gaps.extend(unreported_gaps(&client, query).await?);
+        }
+        Ok(gaps)
+    })
+}
+
+/// Runs a search. Returns its gaps, and whether the server has reported all of them.
+async fn receive(
     mut client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
     before_full_scan: fn(),
     on_leaf: full_scan::OnLeaf<'_>,
-) -> BoxFuture<'_, Result<(), Failure>> {
-    Box::pin(async move {
-        let failed = |status: tonic::Status| {
-            consistency.add_no_quorum_hint(Failure::from_status("search the log", &status))
-        };
-        let started = async {
-            let mut stream = client
-                .search(consistency.to_request(query.clone()))
-                .await?
-                .into_inner();
-            let first = stream.message().await?;
-            Ok((stream, first))
-        };
-        let (mut stream, mut next) = match started.await {
-            Ok(started) => started,
-            Err(status) if lacks_index(&status) => {
-                before_full_scan();
-                return full_scan::scan_leaves(client, query, consistency, on_leaf).await;
-            }
-            Err(status) => return Err(failed(status)),
-        };
-        while let Some(message) = next {
-            for bytes in &message.leaves {
-                on_leaf(leaf::decode_search_result(bytes)?)?;
-            }
-            next = stream.message().await.map_err(failed)?;
+) -> Result<(Vec<Gap>, bool), Failure> {
+    let failed = |status: tonic::Status| {
+        consistency.add_no_quorum_hint(Failure::from_status("search the log", &status))
+    };
+    let started = async {
+        let mut stream = client
+            .search(consistency.to_request(query.clone()))
+            .await?
+            .into_inner();
+        let first = stream.message().await?;
+        Ok((stream, first))
+    };
+    let (mut stream, mut next) = match started.await {
+        Ok(started) => started,
+        Err(status) if lacks_index(&status) => {
+            before_full_scan();
+            let gaps = full_scan::scan_leaves(client, query, consistency, on_leaf).await?;
+            return Ok((gaps, false));
         }
-        Ok(())
-    })
+        Err(status) => return Err(failed(status)),
+    };
+    let (mut gaps, mut is_reported) = (Vec::new(), false);
+    while let Some(message) = next {
+        is_reported |= message.reports_gaps;
+        message
+            .gaps
+            .into_iter()
+            .for_each(|gap| add_gap(&mut gaps, gap));
+        for bytes in &message.leaves {
+            on_leaf(leaf::decode_search_result(bytes)?)?;
+        }
+        next = stream.message().await.map_err(failed)?;
+    }
+    Ok((gaps, is_reported))
 }
 
 /// Older servers have no index, and a new server may still be building it.

@@ -39,20 +39,24 @@ pub fn first_event_time(
 ) -> BoxFuture<'static, Result<Option<Timestamp>, Failure>> {
     let mut client = client.clone();
     Box::pin(async move {
-        let request = TailRequest {
-            start,
-            ..TailRequest::default()
-        };
-        let mut stream = Consistency::Local
-            .send_request("read the log", request, |request| client.tail(request))
-            .await?;
-        let failed = |status| Failure::from_status("read the log", &status);
-        while let Some(message) = stream.message().await.map_err(failed)? {
-            for leaf in read_streamed_leaves(&message) {
-                let leaf = leaf?;
-                // These events have no timestamp of their own.
-                if leaf.action != LOST_LEAF_ACTION && !is_undecoded(&leaf) {
-                    return Ok(Some(Timestamp::from_unix_millis(leaf.time_ms)));
+        // A server reads ahead of an unlimited stream, and the first event is nearly always enough.
+        for limit in [1, 0] {
+            let request = TailRequest {
+                start,
+                limit,
+                ..TailRequest::default()
+            };
+            let mut stream = Consistency::Local
+                .send_request("read the log", request, |request| client.tail(request))
+                .await?;
+            let failed = |status| Failure::from_status("read the log", &status);
+            while let Some(message) = stream.message().await.map_err(failed)? {
+                for leaf in read_streamed_leaves(&message) {
+                    let leaf = leaf?;
+                    // These events have no timestamp of their own.
+                    if leaf.action != LOST_LEAF_ACTION && !is_undecoded(&leaf) {
+                        return Ok(Some(Timestamp::from_unix_millis(leaf.time_ms)));
+                    }
                 }
             }
         }

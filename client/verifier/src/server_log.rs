@@ -1,6 +1,7 @@
 //! Verifies the log of a running server, from its first available event.
 //!
 //! Hashes replace the dropped events. They must lead to the signed root, and a later event must record the drop.
+//! Hashes also replace accepted losses, and a consistency proof then authenticates the events before each loss.
 
 use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
@@ -10,13 +11,17 @@ use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_records::erased::{is_erased, is_lost_leaf_placeholder, stored_hash};
 use mintmark_tlog::checked_tiles::edge_tiles;
 use mintmark_tlog::checkpoint::Checkpoint;
+use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::prefix::TreePrefix;
 use mintmark_tlog::tree::{Frontier, Hash};
 
 use crate::dropped::{describe_drop, is_dropped, recorded_boundary};
+use crate::gaps::{LostEvents, is_damaged_object};
 use crate::leaf;
 use crate::log_key::parse_verifier_key;
+use crate::log_source::LogSource;
 use crate::server::Client;
+use crate::signed_log::SignedLog;
 use crate::witness_quorum::{Cosigner, WitnessQuorum};
 
 /// How often to restart a verification because the cluster dropped events during it.
@@ -39,6 +44,8 @@ pub struct VerifiedServerLog {
     pub lost: u64,
     /// Number of leaves from a newer release, which were verified but decoded only in part.
     pub newer: u64,
+    /// The accepted losses, which were not checked.
+    pub skipped: Vec<LostEvents>,
     pub root: Hash,
     pub checkpoint_size: u64,
     pub witnesses: Option<Vec<Cosigner>>,
@@ -97,7 +104,7 @@ async fn verify_once(
         );
     }
     let witnesses = quorum.check(&checkpoint.note, &verifier)?;
-    let rebuilt = rebuild(client, &info, &signed).await?;
+    let rebuilt = rebuild(client, &info, &signed, &verifier).await?;
     rebuilt.compare("the server's replicated state", &info.root)?;
     rebuilt.check_drop_is_recorded(info.first_available)?;
     let tree = &rebuilt.leaves;
@@ -110,6 +117,7 @@ async fn verify_once(
         only_hashes: rebuilt.only_hashes,
         lost: rebuilt.lost,
         newer: rebuilt.newer,
+        skipped: rebuilt.skipped,
         root: tree.root(),
         checkpoint_size: signed.size,
         witnesses,
@@ -125,6 +133,7 @@ struct RebuiltTrees {
     only_hashes: u64,
     lost: u64,
     newer: u64,
+    skipped: Vec<LostEvents>,
     /// The boundary in the latest `audit.drop` event.
     dropped_before: Option<u64>,
 }
@@ -152,6 +161,7 @@ async fn rebuild(
     mut client: Client,
     info: &wire::LogInfo,
     signed: &Checkpoint,
+    verifier: &NoteVerifier,
 ) -> Result<RebuiltTrees, Failure> {
     let start = info.first_available;
     if signed.size < start {
@@ -171,29 +181,32 @@ async fn rebuild(
         recorded: frontier,
         ..RebuiltTrees::default()
     };
-    if start == signed.size {
-        rebuilt.compare("the signed checkpoint", &signed.root)?;
-    }
-    let request = wire::TailRequest {
-        start,
-        follow: false,
-        limit: info.size.saturating_sub(start),
-        from_end: false,
-    };
-    let mut stream = send_request("read the log", client.tail(request)).await?;
-    while rebuilt.leaves.size() < info.size {
-        let message = stream.message().await;
-        let message = message.map_err(|e| Failure::from_status("read the log", &e))?;
-        let Some(message) = message else { break };
-        if message.first_index != rebuilt.leaves.size() {
-            return Err(partial());
+    while let Err(failure) = rebuilt.read_rest(&mut client, info, signed).await {
+        let (size, root) = (rebuilt.leaves.size(), rebuilt.leaves.root());
+        let mut losses = LostEvents::reported_in(info).into_iter();
+        let lost =
+            losses.find(|lost| (lost.first..lost.end).contains(&size) && lost.end <= signed.size);
+        let Some(lost) = lost.filter(|_| is_damaged_object(&failure)) else {
+            return Err(failure);
+        };
+        if size > start {
+            let source = LogSource::Server(client.clone(), Consistency::Local);
+            let before = Checkpoint {
+                size,
+                root,
+                ..signed.clone()
+            };
+            SignedLog::open(&source, verifier)
+                .await?
+                .check_extends(&before)
+                .await?;
         }
-        for (position, bytes) in message.leaves.iter().enumerate() {
-            rebuilt.push(bytes, message.leaf_hashes.get(position))?;
-            if rebuilt.leaves.size() == signed.size {
-                rebuilt.compare("the signed checkpoint", &signed.root)?;
-            }
-        }
+        rebuilt.leaves = fetch_frontier(&mut client, lost.end).await?;
+        rebuilt.recorded = rebuilt.leaves.clone();
+        rebuilt.skipped.push(LostEvents {
+            first: size,
+            ..lost
+        });
     }
     let size = rebuilt.leaves.size();
     let promised = info.size.max(signed.size);
@@ -208,6 +221,41 @@ async fn rebuild(
 }
 
 impl RebuiltTrees {
+    /// Adds the following events, up to the end of the log or the first failure.
+    async fn read_rest(
+        &mut self,
+        client: &mut Client,
+        info: &wire::LogInfo,
+        signed: &Checkpoint,
+    ) -> Result<(), Failure> {
+        let start = self.leaves.size();
+        if start == signed.size {
+            self.compare("the signed checkpoint", &signed.root)?;
+        }
+        let request = wire::TailRequest {
+            start,
+            follow: false,
+            limit: info.size.saturating_sub(start),
+            from_end: false,
+        };
+        let mut stream = send_request("read the log", client.tail(request)).await?;
+        while self.leaves.size() < info.size {
+            let message = stream.message().await;
+            let message = message.map_err(|e| Failure::from_status("read the log", &e))?;
+            let Some(message) = message else { break };
+            if message.first_index != self.leaves.size() {
+                return Err(partial());
+            }
+            for (position, bytes) in message.leaves.iter().enumerate() {
+                self.push(bytes, message.leaf_hashes.get(position))?;
+                if self.leaves.size() == signed.size {
+                    self.compare("the signed checkpoint", &signed.root)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn push(&mut self, leaf: &[u8], recorded: Option<&Vec<u8>>) -> Result<(), Failure> {
         let index = self.leaves.size();
         // Only the hash remains of an erased leaf.

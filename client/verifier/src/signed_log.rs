@@ -3,12 +3,14 @@
 //! Every returned hash and leaf is authenticated against the checkpoint. If authentication fails, the error identifies
 //! the offending hash or leaf. Sequential reads fetch each tile once and prefetch a few tiles ahead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use futures_util::{StreamExt as _, stream};
+use mintmark_archive::layout::log_name;
 use mintmark_client::BoxFuture;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_proto::mintmark::audit::v1::LogInfo;
 use mintmark_records::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{
     CheckedTiles, TileHashReader, TileReadError, TileReader, edge_tiles, tile_containing_node,
@@ -20,9 +22,11 @@ use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel};
 use mintmark_tlog::{Checkpoint, Hash, consistency_proof, inclusion_proof, verify_consistency};
 
 use crate::dropped::{dropped_error, is_absent};
+use crate::gaps::LostEvents;
 use crate::log_source::{LogSource, missing_file_error};
 
 mod gaps;
+mod losses;
 
 pub(crate) const MAX_CONCURRENT_FETCHES: usize = 8;
 
@@ -39,8 +43,11 @@ pub(crate) struct SignedLog<'a> {
     pub dropped_tiles: Range<u64>,
     /// The boundary in the latest `audit.drop` event, once a gap has required it.
     pub verified_boundary: Option<u64>,
-    /// A server reads earlier tiles from its archive. 0 for other sources.
-    pub first_local_tile: u64,
+    /// What a server reports about its log. Empty for other sources.
+    pub info: LogInfo,
+    /// Reads skip these events if they are unreadable, and add them to `skipped_tiles`.
+    pub accepted_losses: Vec<LostEvents>,
+    pub skipped_tiles: BTreeSet<u64>,
     tiles: CheckedTiles,
 }
 
@@ -117,7 +124,9 @@ impl<'a> SignedLog<'a> {
             available_leaves: 0..u64::MAX,
             dropped_tiles: 0..0,
             verified_boundary: None,
-            first_local_tile: 0,
+            info: LogInfo::default(),
+            accepted_losses: Vec::new(),
+            skipped_tiles: BTreeSet::new(),
             tiles,
         };
         log.fetch_boundaries().await?;
@@ -127,6 +136,13 @@ impl<'a> SignedLog<'a> {
     /// Returns the number of leaves.
     pub fn size(&self) -> u64 {
         self.checkpoint.size
+    }
+
+    /// Returns true for a copy or an archive of a later epoch. Only servers know which periods were lost, and where the
+    /// clock was reset.
+    pub fn has_unknown_restores(&self) -> bool {
+        let epoch = log_name(&self.checkpoint.origin).split('-').next();
+        !matches!(self.source, LogSource::Server(..)) && epoch != Some("1")
     }
 
     /// Returns the number of tiles of leaf hashes.
@@ -185,7 +201,8 @@ impl<'a> SignedLog<'a> {
         added.map_err(|error| tampered_log_error(error.to_string()))
     }
 
-    /// Reads tiles of leaf hashes, and their leaves if requested, and calls `on_tile` for each that was not dropped.
+    /// Reads tiles of leaf hashes, and their leaves if requested, and calls `on_tile` for each that is neither dropped
+    /// nor an accepted loss.
     pub async fn read(
         &mut self,
         tile_indexes: impl IntoIterator<Item = u64>,
@@ -211,14 +228,25 @@ impl<'a> SignedLog<'a> {
                 let mut done = 0_usize;
                 let mut count = |tile: TileLeaves<'_>| on_tile(tile).map(|()| done += 1);
                 let failure = match self.read_tiles(wanted.clone(), leaves, &mut count).await {
-                    Err(failure) if is_absent(&failure) => failure,
+                    Err(failure) if is_absent(&failure) || self.is_damage(&failure) => failure,
                     read => return read,
                 };
                 wanted.drain(..done);
-                match wanted.first() {
-                    Some(&(absent, _)) if self.accept_gap(absent).await? => {}
-                    _ => return Err(failure),
+                let Some(&(failed, _)) = wanted.first() else {
+                    return Err(failure);
+                };
+                if !self.is_known_loss(failed)
+                    && is_absent(&failure)
+                    && self.accept_gap(failed).await?
+                {
+                    continue;
                 }
+                self.find_loss_record(failed).await?;
+                if !self.is_known_loss(failed) {
+                    return Err(failure);
+                }
+                self.skipped_tiles.insert(failed);
+                wanted.remove(0);
             }
         })
     }

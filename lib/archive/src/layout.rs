@@ -5,6 +5,7 @@
 //! LOG/log                     a `LogDescription`; each epoch has its own LOG
 //! LOG/tile/…                  hash tiles and entry bundles (C2SP tlog-tiles)
 //! LOG/tile/entries/N.erased   takes the place of bundle N if that has placeholders
+//! LOG/index/…                 the search index, which only servers read
 //! LOG/checkpoints/…           every archived checkpoint, newest first
 //! LOG/checkpoint              a copy of the newest one, if the store allows replacing it
 //! ```
@@ -13,6 +14,7 @@
 //! so a log consists of one or more parts.
 
 use std::fmt;
+use std::ops::Range;
 
 use mintmark_tlog::tile::{TILE_WIDTH, TileId};
 
@@ -71,6 +73,13 @@ pub fn tile_path(parts: &[ArchivePart], tile: TileId) -> String {
 pub fn tile_at(path: &str) -> Option<TileId> {
     let (_, tile) = path.split_once('/')?;
     tile.trim_end_matches(ERASED_SUFFIX).parse().ok()
+}
+
+/// Returns the events that the tile at a path covers.
+#[must_use]
+pub fn events_at(path: &str) -> Option<Range<u64>> {
+    let tile = tile_at(path)?;
+    Some(tile_end(TileId { width: 0, ..tile })..tile_end(tile))
 }
 
 /// S3 lists only in ascending order, so the name starts with a number that decreases as the log grows.

@@ -26,6 +26,7 @@ pub struct MemoryStore(Arc<Mutex<Contents>>);
 struct Contents {
     objects: BTreeMap<String, Bytes>,
     requests: u64,
+    bytes_read: u64,
     /// The number of requests after which the store is down.
     down_after: Option<u64>,
     is_full: bool,
@@ -83,6 +84,21 @@ impl MemoryStore {
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.0.lock().requests
+    }
+
+    #[must_use]
+    pub fn bytes_read(&self) -> u64 {
+        self.0.lock().bytes_read
+    }
+
+    #[must_use]
+    pub fn bytes_stored(&self) -> u64 {
+        self.0
+            .lock()
+            .objects
+            .values()
+            .map(|content| content.len() as u64)
+            .sum()
     }
 
     /// Stores all tiles of the tree with these leaves, and returns its root.
@@ -149,7 +165,10 @@ impl Contents {
 #[async_trait]
 impl ObjectStore for MemoryStore {
     async fn get(&self, path: &str) -> Result<Option<Bytes>, ObjectError> {
-        Ok(self.request()?.objects.get(path).cloned())
+        let mut contents = self.request()?;
+        let content = contents.objects.get(path).cloned();
+        contents.bytes_read += content.as_ref().map_or(0, Bytes::len) as u64;
+        Ok(content)
     }
 
     async fn create(&self, path: &str, content: Bytes) -> Result<Created, ObjectError> {

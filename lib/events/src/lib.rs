@@ -11,5 +11,7 @@ pub mod action;
 pub mod detection;
 pub mod document;
 pub mod forecast;
+pub mod gap;
 pub mod query;
 pub mod site_policy;
+pub mod timeline;

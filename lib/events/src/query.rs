@@ -3,10 +3,18 @@
 //! A leaf must match every field that is set. An indexed search and a full scan give the same results, because both use
 //! [`LeafQuery::matches`].
 
+use std::ops::Range;
+
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
+use mintmark_records::erased::LOST_LEAF_ACTION;
 use mintmark_records::leaf::DECISION_DENIED;
 
 use crate::action::matches_action_pattern;
+
+/// The actions that issue an SVID.
+pub const ISSUE_ACTIONS: [&str; 3] = ["x509.issue", "jwt.issue", "wit.issue"];
+/// The TTL that is assumed for an SVID whose event is unavailable. Very few SVIDs have a longer one.
+pub const LONGEST_EXPECTED_TTL_MS: i64 = 30 * 86_400_000;
 
 /// A filter on audit events.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -50,7 +58,55 @@ impl LeafQuery {
                 || issuance.is_some_and(|one| trim_serial(&one.serial) == request.serial))
             && leaf.time_ms >= self.since_ms()
             && leaf.time_ms < self.until_ms()
+            && (request.before_index == 0 || leaf.index < request.before_index)
             && self.is_held(leaf)
+    }
+
+    /// Returns the filters that still apply to an erased leaf, or `None` if all of them do.
+    #[must_use]
+    pub fn for_erased_leaves(&self) -> Option<Self> {
+        let request = &self.0;
+        let is_about_svids = !request.serial.is_empty() || request.held_at_ms != 0;
+        let names = [
+            &request.spiffe_id,
+            &request.agent,
+            &request.entry_id,
+            &request.actor,
+        ];
+        if !is_about_svids && names.iter().all(|name| name.is_empty()) {
+            return None;
+        }
+        let mut actions = request.actions.clone();
+        if is_about_svids && actions.is_empty() {
+            actions = ISSUE_ACTIONS.map(str::to_owned).to_vec();
+        }
+        Some(Self(SearchRequest {
+            actions,
+            denied: request.denied,
+            since_ms: request.since_ms,
+            until_ms: self.until_ms(),
+            ..SearchRequest::default()
+        }))
+    }
+
+    /// Returns true if the leaf is the placeholder of an event that may have matched.
+    #[must_use]
+    pub fn may_have_matched(&self, leaf: &Leaf) -> bool {
+        let matches_rest = || {
+            self.for_erased_leaves()
+                .is_some_and(|rest| rest.matches(leaf))
+        };
+        !leaf.erased_sha256.is_empty() && (leaf.action == LOST_LEAF_ACTION || matches_rest())
+    }
+
+    /// Returns the period in which a gap can hide a match, given the longest TTL that is known to have been issued.
+    #[must_use]
+    pub fn period_of_gaps(&self, ttl_max_ms: i64) -> Range<i64> {
+        let ttl_ms = ttl_max_ms.max(LONGEST_EXPECTED_TTL_MS);
+        let issued = self
+            .svid_valid_at()
+            .map_or(i64::MIN, |at| at.saturating_sub(ttl_ms));
+        self.since_ms().max(issued)..self.until_ms()
     }
 
     /// Returns true if the leaf's SVID had not expired at the queried time, or if the query specifies no time.

@@ -35,3 +35,6 @@ pub const ACTION_AUDIT_DROP: &str = "audit.drop";
 
 /// Starts the reason of the `audit.archive` event that allows placeholders in the archive. An index follows, in decimal.
 pub const REASON_ARCHIVED_PLACEHOLDERS: &str = "has erased or lost events before ";
+
+/// Starts the reason of the `audit.archive` event that excuses a missing or altered object. Its path follows.
+pub const REASON_ACCEPTED_LOSS: &str = "accepted the loss of ";

@@ -238,7 +238,7 @@ pub struct AuthorityChange {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetLogInfoRequest {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogInfo {
     #[prost(string, tag = "1")]
     pub origin: ::prost::alloc::string::String,
@@ -262,6 +262,42 @@ pub struct LogInfo {
     /// no archived event at or after this index is erased or lost
     #[prost(uint64, tag = "9")]
     pub archive_erased_end: u64,
+    /// restores, and accepted losses without their times
+    #[prost(message, repeated, tag = "10")]
+    pub gaps: ::prost::alloc::vec::Vec<Gap>,
+    #[prost(message, repeated, tag = "11")]
+    pub clock_resets: ::prost::alloc::vec::Vec<ClockReset>,
+}
+/// Event times never decrease, except that the clock returned from `from_ms` to `to_ms` at event `first`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClockReset {
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    #[prost(int64, tag = "2")]
+    pub from_ms: i64,
+    #[prost(int64, tag = "3")]
+    pub to_ms: i64,
+}
+/// Events that a result may lack.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Gap {
+    #[prost(enumeration = "GapKind", tag = "1")]
+    pub kind: i32,
+    /// The events' indexes. Both are 0 for a restore.
+    #[prost(uint64, tag = "2")]
+    pub first: u64,
+    /// exclusive
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+    /// 0: unbounded
+    #[prost(int64, tag = "4")]
+    pub since_ms: i64,
+    /// inclusive; 0: unbounded
+    #[prost(int64, tag = "5")]
+    pub until_ms: i64,
+    /// for a restore: the previous log's key, if it is known
+    #[prost(string, tag = "6")]
+    pub vkey: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TailRequest {
@@ -361,11 +397,71 @@ pub struct SearchRequest {
     /// skip events that are stored only in the archive
     #[prost(bool, tag = "13")]
     pub local_only: bool,
+    /// report unavailable events as gaps; otherwise, an unreadable object fails the search
+    #[prost(bool, tag = "14")]
+    pub report_gaps: bool,
+    /// only earlier events
+    #[prost(uint64, tag = "15")]
+    pub before_index: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+/// With `report_gaps`, every matching event up to the limit is either returned or covered by a gap.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SearchResponse {
+    /// each has its index
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub leaves: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(message, repeated, tag = "2")]
+    pub gaps: ::prost::alloc::vec::Vec<Gap>,
+    /// confirms `report_gaps` in at least one response; releases before 0.6 ignore it
+    #[prost(bool, tag = "3")]
+    pub reports_gaps: bool,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum GapKind {
+    Unspecified = 0,
+    /// the log's beginning was dropped or has expired
+    Dropped = 1,
+    /// some of the events are placeholders for erased or lost ones
+    Erased = 2,
+    /// an operator accepted the loss of their archived objects
+    Lost = 3,
+    /// their objects are missing, altered or in cold storage
+    Unreadable = 4,
+    /// the cluster returned to an earlier state, so only the previous log can have them
+    Restored = 5,
+    /// they may belong to the period, but a wrong clock gave them later times
+    Misdated = 6,
+}
+impl GapKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "GAP_KIND_UNSPECIFIED",
+            Self::Dropped => "GAP_KIND_DROPPED",
+            Self::Erased => "GAP_KIND_ERASED",
+            Self::Lost => "GAP_KIND_LOST",
+            Self::Unreadable => "GAP_KIND_UNREADABLE",
+            Self::Restored => "GAP_KIND_RESTORED",
+            Self::Misdated => "GAP_KIND_MISDATED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "GAP_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "GAP_KIND_DROPPED" => Some(Self::Dropped),
+            "GAP_KIND_ERASED" => Some(Self::Erased),
+            "GAP_KIND_LOST" => Some(Self::Lost),
+            "GAP_KIND_UNREADABLE" => Some(Self::Unreadable),
+            "GAP_KIND_RESTORED" => Some(Self::Restored),
+            "GAP_KIND_MISDATED" => Some(Self::Misdated),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementation.
 #[cfg(feature = "services")]

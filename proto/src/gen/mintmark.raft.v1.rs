@@ -1171,8 +1171,11 @@ pub struct ChangeSettings {
     pub expected_revision: u64,
 }
 /// Records how much of the audit log has been read back from the archive and verified.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecordAuditArchive {
+    /// since format 9: replaces the search index, and records nothing else
+    #[prost(message, optional, tag = "20")]
+    pub index: ::core::option::Option<super::super::state::v1::ArchiveIndex>,
     /// the last segment of the log's origin
     #[prost(string, tag = "1")]
     pub log: ::prost::alloc::string::String,

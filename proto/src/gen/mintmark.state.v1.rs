@@ -645,6 +645,54 @@ pub struct AuditStorage {
     /// the longest TTL of any archived issuance, which bounds searches; 0: unknown
     #[prost(int64, tag = "9")]
     pub svid_ttl_max_ms: i64,
+    /// the roots of the archive's search index; since format 9, as are the next fields
+    #[prost(message, repeated, tag = "20")]
+    pub index: ::prost::alloc::vec::Vec<IndexNode>,
+    #[prost(message, repeated, tag = "21")]
+    pub restores: ::prost::alloc::vec::Vec<super::super::audit::v1::Gap>,
+    #[prost(message, repeated, tag = "22")]
+    pub clock_resets: ::prost::alloc::vec::Vec<super::super::audit::v1::ClockReset>,
+    /// each accepted loss has an audit event, even if it predates format 9
+    #[prost(bool, tag = "23")]
+    pub losses_audited: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ArchiveIndex {
+    #[prost(message, repeated, tag = "1")]
+    pub roots: ::prost::alloc::vec::Vec<IndexNode>,
+}
+/// Authenticates the part of the archive's search index that covers the events from `first` up to `end`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IndexNode {
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+    #[prost(string, tag = "3")]
+    pub directory: ::prost::alloc::string::String,
+    /// of its IndexNodeContent
+    #[prost(bytes = "vec", tag = "4")]
+    pub sha256: ::prost::alloc::vec::Vec<u8>,
+    /// no SVID of these events expires later
+    #[prost(int64, tag = "5")]
+    pub svids_valid_until_ms: i64,
+}
+/// An object in the archive. An inner node has children. The other fields describe a segment, whose first bundle is 0.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IndexNodeContent {
+    #[prost(message, repeated, tag = "1")]
+    pub children: ::prost::alloc::vec::Vec<IndexNode>,
+    /// empty: the shard has no terms, and is not stored
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub shard_sha256: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// for each bundle
+    #[prost(int64, repeated, tag = "3")]
+    pub svids_valid_until_ms: ::prost::alloc::vec::Vec<i64>,
+    /// bundles that were unreadable
+    #[prost(uint32, repeated, tag = "4")]
+    pub unindexed: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint32, repeated, tag = "5")]
+    pub with_placeholders: ::prost::alloc::vec::Vec<u32>,
 }
 /// The archive's directory for one epoch. It has the tiles whose last leaf is at or after `first`, up to the next part.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -201,7 +201,7 @@ pub enum ApiError {
     /// This server has not fetched the leaves yet.
     #[error("audit event {0} has not been replicated to this server yet")]
     LeavesMissing(u64),
-    #[error("audit events before {0} were dropped without being archived; start at event {0}")]
+    #[error("audit events before {0} were dropped or have expired; start at event {0}")]
     AuditDropped(u64),
     #[error("these audit events are in the archive, but {0}; run `mintmark doctor` for details")]
     AuditArchive(String),

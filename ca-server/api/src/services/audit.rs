@@ -20,8 +20,9 @@ use mintmark_audit::AuditLog;
 use mintmark_audit::hashes::HashesError;
 use mintmark_audit::published::{HASH_WAIT_MAX, LogClient, PublishedLog, TileError};
 use mintmark_audit::released::THROTTLE_WAIT_MAX;
-use mintmark_audit::search::{FoundLeaf, SearchError};
+use mintmark_audit::search::{SearchBatch, SearchError, accepted_losses};
 use mintmark_audit::tail::{LeafChunk, LeavesError, TailError, TailRequest, read_when_stored};
+use mintmark_events::gap::DAMAGED_OBJECT_TEXT;
 use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_runtime::task::Tasks;
@@ -199,12 +200,12 @@ impl wire::audit_server::Audit for AuditService {
             Ok(0) | Err(_) => usize::MAX,
             Ok(limit) => limit,
         };
-        let from_end = asked.from_end;
+        let (from_end, reports_gaps) = (asked.from_end, asked.report_gaps);
         let found = self
             .audit
             .search()
             .find_within(&scopes, asked.into(), from_end);
-        let stream = watched_search(self.guard.clone(), follower, found, limit);
+        let stream = watched_search(self.guard.clone(), follower, found, limit, reports_gaps);
         Ok(Response::new(Box::pin(stream)))
     }
 }
@@ -253,19 +254,26 @@ impl AuditService {
 fn watched_search(
     guard: RequestGuard,
     mut stream_caller: StreamCaller,
-    found: impl Stream<Item = Result<Vec<FoundLeaf>, SearchError>> + Send,
+    found: impl Stream<Item = Result<SearchBatch, SearchError>> + Send,
     limit: usize,
+    reports_gaps: bool,
 ) -> impl Stream<Item = Result<wire::SearchResponse, Status>> + Send {
     try_stream! {
-        let mut left = limit;
+        let (mut left, mut must_confirm) = (limit, reports_gaps);
         let mut found = pin!(found);
         while left > 0 && let Some(batch) = found.next().await {
             let batch = batch.map_err(ApiError::from)?;
             // A scan of the archive can run for a long time without a result.
-            if batch.is_empty() {
+            if batch.found.is_empty() || !batch.gaps.is_empty() {
                 stream_caller.check(&guard).await?;
             }
-            for found in batch.chunks(SEARCH_RESULTS_MAX) {
+            if std::mem::take(&mut must_confirm) && batch.gaps.is_empty() {
+                yield wire::SearchResponse { reports_gaps, ..Default::default() };
+            }
+            for gaps in batch.gaps.chunks(SEARCH_RESULTS_MAX) {
+                yield wire::SearchResponse { leaves: Vec::new(), gaps: gaps.to_vec(), reports_gaps };
+            }
+            for found in batch.found.chunks(SEARCH_RESULTS_MAX) {
                 let seen = |view: &ScopedState<'_>| {
                     let seen = found.iter().filter(|found| view.can_see_leaf(&found.leaf));
                     seen.take(left).map(|found| found.bytes.to_vec()).collect::<Vec<_>>()
@@ -273,7 +281,7 @@ fn watched_search(
                 let leaves = stream_caller.read_as_caller(&guard, seen).await?;
                 left = left.saturating_sub(leaves.len());
                 if !leaves.is_empty() {
-                    yield wire::SearchResponse { leaves };
+                    yield wire::SearchResponse { leaves, gaps: Vec::new(), reports_gaps };
                 }
             }
         }
@@ -314,6 +322,8 @@ fn log_info(state: &State) -> Result<wire::LogInfo, ApiError> {
         first_local: storage.released,
         archived: storage.archived,
         archive_erased_end: storage.erased_end,
+        gaps: [state.restore_gaps(), accepted_losses(storage)].concat(),
+        clock_resets: storage.clock_resets.clone(),
     })
 }
 
@@ -413,7 +423,7 @@ impl From<LeavesError> for ApiError {
             LeavesError::Dropped { first_available } => Self::AuditDropped(first_available),
             // The store's own errors name its address, which unauthenticated callers must not learn.
             LeavesError::Archive(error) => Self::AuditArchive(match error.damaged_path() {
-                Some(path) => format!("its object {path} is missing or damaged"),
+                Some(path) => format!("its object {path} {DAMAGED_OBJECT_TEXT}"),
                 None => "this server cannot read it".to_owned(),
             }),
             LeavesError::NoArchive => {

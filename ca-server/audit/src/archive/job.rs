@@ -118,6 +118,9 @@ impl ArchiveJob {
         };
         self.progress
             .take_if(|progress| !progress.applies_to(&round));
+        if let Err(error) = Box::pin(round.discard_damaged_index()).await {
+            tracing::debug!(%error, "failed to check the archive's search index");
+        }
         let outcome = match round.leader_term {
             Some(_) => Box::pin(self.lead(&mut round)).await,
             None => Box::pin(self.follow(&round)).await.map(|()| false),
@@ -205,6 +208,7 @@ impl ArchiveJob {
         plan: Option<&mut ReleasePlan>,
     ) -> Result<bool, RoundError> {
         let is_idle = !self.take_doubt()
+            && round.unindexed_segment().is_none()
             && plan
                 .as_ref()
                 .is_none_or(|plan| plan.blocked_by(round).is_some())
@@ -238,6 +242,7 @@ impl ArchiveJob {
         if let Some(plan) = plan {
             has_backlog |= round.release_archived(plan, progress.signed).await?;
         }
+        has_backlog |= round.extend_index().await;
         Ok(has_backlog)
     }
 }

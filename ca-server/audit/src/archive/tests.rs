@@ -1,6 +1,7 @@
 //! The job against a faulty store.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod indexing;
 mod site;
 
 use std::sync::Arc;

@@ -1,13 +1,14 @@
 //! Counts issued SVIDs per time interval. The cost is independent of the number of events outside the intervals.
 //!
-//! Only local events are counted, because the archive has no index.
+//! Only local events are counted, because the archive's index has no counts. Erased events keep their action and
+//! decision, so they are included.
 
 use std::iter::from_fn;
 use std::ops::Range;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mintmark_events::query::LeafQuery;
+use mintmark_events::query::{ISSUE_ACTIONS, LeafQuery};
 use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_state::DECISION_DENIED;
@@ -16,8 +17,6 @@ use super::segment::LeafOffset;
 use super::terms::{SearchTerm, scope_terms};
 use super::{CandidateRun, FoundLeaf, READS_MAX, SearchError, SearchIndex, runs};
 
-/// Erased events retain their action and decision, so they are still counted.
-const ISSUE_ACTIONS: [&str; 3] = ["x509.issue", "jwt.issue", "wit.issue"];
 /// Maximum number of issuances that are read in full rather than sampled.
 const EXACT_MAX: u64 = 8_192;
 /// Approximate size of the sample otherwise. It is smaller, because each event needs a read of its own.
@@ -101,8 +100,12 @@ impl SearchIndex {
                     .collect(),
             };
             let any = &LeafQuery::default();
-            let reads = stream::iter(runs).map(|run| self.fitting(run, any));
-            let read: Vec<FoundLeaf> = reads.buffered(READS_MAX).try_concat().await?;
+            let reads = stream::iter(runs).map(|run| self.read_matches(run, any));
+            let read: Vec<FoundLeaf> = reads
+                .buffered(READS_MAX)
+                .map_ok(|batch| batch.found)
+                .try_concat()
+                .await?;
             let mut leaves = read.into_iter().map(|found| found.leaf).peekable();
             let sample = |(events, total): (&Range<u64>, u64)| IssuanceSample {
                 issuances: from_fn(|| leaves.next_if(|leaf| leaf.index < events.end)).collect(),

@@ -36,7 +36,7 @@ impl Default for SegmentSummary {
 }
 
 impl SegmentSummary {
-    fn take_in(&mut self, leaf: &Leaf) {
+    pub fn take_in(&mut self, leaf: &Leaf) {
         self.first_leaf_time_ms = self.first_leaf_time_ms.min(leaf.time_ms);
         self.last_leaf_time_ms = self.last_leaf_time_ms.max(leaf.time_ms);
         if let Some(issuance) = leaf
@@ -95,6 +95,7 @@ impl OpenSegment {
     pub fn append_leaves(&mut self, leaves: &[Bytes]) {
         if self.postings.is_empty() {
             self.postings.push((SearchTerm::prefix_marker(), 0));
+            self.postings.push((SearchTerm::placeholder_marker(), 0));
         }
         self.index_leaves_at(self.leaf_count.into(), leaves);
         let count = u32::try_from(leaves.len()).unwrap_or(u32::MAX);

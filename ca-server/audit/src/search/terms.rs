@@ -1,7 +1,7 @@
 //! The hashed terms under which a leaf is indexed.
 //!
 //! A leaf is indexed under every term that a matching query could look up. Different values can hash to the same term,
-//! so each candidate is still checked against the query.
+//! so each candidate is still checked against the query. Archives keep their index, so existing terms must never change.
 
 use mintmark_events::query::{LeafQuery, trim_serial};
 use mintmark_governance::permitted_scopes::PermittedScopes;
@@ -61,6 +61,23 @@ impl SearchTerm {
     #[must_use]
     pub fn nodes() -> Self {
         Self::from_prefix(NODE_PREFIX)
+    }
+
+    /// Returns the term for erased and lost leaves.
+    #[must_use]
+    pub fn placeholder() -> Self {
+        Self::hashed(b'e', b"leaf", COMMON_TERM_BUCKETS, NAME_BUCKETS)
+    }
+
+    /// Returns the term that marks a segment as indexed by [`Self::placeholder`].
+    #[must_use]
+    pub fn placeholder_marker() -> Self {
+        Self::hashed(b'e', b"", COMMON_TERM_BUCKETS, NAME_BUCKETS)
+    }
+
+    #[must_use]
+    pub fn is_common(self) -> bool {
+        self.bucket < COMMON_TERM_BUCKETS
     }
 
     fn hashed(kind: u8, text: &[u8], first: u16, buckets: u16) -> Self {
@@ -131,6 +148,9 @@ pub fn leaf_search_terms(leaf: &Leaf) -> Vec<SearchTerm> {
     }
     if let Some(entry) = &leaf.entry {
         names.extend([entry.spiffe_id.as_str(), entry.entry_id.as_str()]);
+    }
+    if !leaf.erased_sha256.is_empty() {
+        terms.push(SearchTerm::placeholder());
     }
     if leaf.decision == DECISION_DENIED {
         terms.push(SearchTerm::from_action(DECISION_DENIED));

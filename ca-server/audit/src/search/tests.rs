@@ -1,5 +1,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+mod archived;
+mod gaps;
 mod released;
 
 use bytes::Bytes;
@@ -228,7 +230,11 @@ fn event(index: u64, action: &str, path: &str) -> Leaf {
 
 async fn found_within(index: &SearchIndex, paths: &[&str]) -> Vec<u64> {
     let found = index.find_within(&tenant_of(paths), LeafQuery::default(), false);
-    let found = found.try_concat().await.unwrap();
+    let found = found
+        .map_ok(|batch| batch.found)
+        .try_concat()
+        .await
+        .unwrap();
     found.iter().map(|found| found.leaf.index).collect()
 }
 

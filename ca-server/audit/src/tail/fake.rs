@@ -13,7 +13,6 @@ use prost::Message as _;
 use tokio::sync::watch;
 
 use super::*;
-use crate::archive::Archive;
 use crate::released::ReleasedLog;
 
 /// A fake log that tests append leaves to.
@@ -94,7 +93,7 @@ impl FakeLog {
         let edge = edge_tiles(size).map(|tile| self.archive.remove(&format!("1/{tile}")));
         let mut storage = self.storage.lock().unwrap();
         storage.edge_tiles = edge.map(|tile| tile.unwrap().to_vec()).collect();
-        storage.released = size;
+        (storage.released, storage.archived) = (size, size);
         storage.parts = vec![ArchivePart {
             log: "1".to_owned(),
             first: 0,
@@ -154,6 +153,10 @@ impl CommittedLeaves for FakeLog {
         let storage = self.storage.lock().unwrap().clone();
         let prefix = TreePrefix::from_tiles(storage.released, &storage.edge_tiles);
         (storage, prefix.unwrap())
+    }
+
+    fn archive(&self) -> Archive {
+        self.released.archive()
     }
 
     async fn read_released_tile(&self, level: u8, number: u64) -> Result<Vec<Hash>, LeavesError> {

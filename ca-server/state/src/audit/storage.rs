@@ -6,6 +6,7 @@
 //! those.
 
 mod commands;
+mod history;
 
 use std::collections::BTreeSet;
 
@@ -90,6 +91,9 @@ impl State {
         body: &RecordAuditArchive,
     ) -> Decision<CommandResult> {
         self.check_archive_record(body)?;
+        if let Some(index) = &body.index {
+            return self.record_archive_index(context, index);
+        }
         if body.restart {
             return self.abandon_archive(context, body);
         }
@@ -135,6 +139,7 @@ impl State {
         }
         let record = &mut self.storage.record;
         record.parts.clear();
+        record.index.clear();
         record.damaged.clear();
         record.archived = record.released;
         if record.dropped < record.released {
@@ -185,6 +190,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_release_is_allowed(body.size)?;
         self.storage.prefix = self.verify_prefix(body)?;
+        self.audit_accepted_losses(context);
         let record = &mut self.storage.record;
         record.released = body.size;
         record.edge_tiles.clone_from(&body.edge_tiles);

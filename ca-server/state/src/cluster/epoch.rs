@@ -184,6 +184,7 @@ impl State {
         let future = self.future_authorities(now).map(|one| one.id.clone());
         body.revoked_authorities.extend(future);
         let mut reset = Box::new(self.with_time_reset(now)?);
+        reset.record_clock_reset(self.now, now);
         context.now = now;
         let result = reset.enter_epoch(context, &body);
         if result.is_ok() {
@@ -211,6 +212,7 @@ impl State {
         self.check_vault_record(&record)?;
         let only_server = self.servers.check_only_server(context, body)?;
         let bans = self.check_lost_bans(&body.bans)?;
+        self.record_lost_period(body, context.now);
         let Some(cluster) = &mut self.cluster else {
             return Err(not_initialized_refusal());
         };

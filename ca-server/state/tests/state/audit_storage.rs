@@ -201,10 +201,15 @@ fn damage_blocks_releases_until_it_is_repaired_or_accepted() {
     repaired.accept(server_actor(1), release(&repaired, 256));
 
     cluster.accept(local_actor(), window(true));
-    cluster.accept(server_actor(1), release(&cluster, 256));
+    let applied = cluster.accept(server_actor(1), release(&cluster, 256));
+    assert_eq!(
+        leaves(&applied)[0].reason,
+        "accepted the loss of 1/tile/0/000"
+    );
     cluster.accept(local_actor(), window(false));
     assert!(cluster.accept(server_actor(1), damage).leaves.is_empty());
-    cluster.accept(server_actor(1), release(&cluster, 512));
+    let applied = cluster.accept(server_actor(1), release(&cluster, 512));
+    assert_eq!(events(&applied), ["audit.release 512"]);
     assert_eq!(boundaries(&cluster), [0, 512, SIZE]);
 }
 

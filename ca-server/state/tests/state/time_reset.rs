@@ -215,3 +215,28 @@ fn a_refused_epoch_leaves_the_time_alone() {
         assert_eq!(cluster.state.last_command_time(), future);
     }
 }
+
+#[test]
+fn readers_of_the_log_learn_of_the_reset_and_of_every_restore() {
+    let mut cluster = TestCluster::with_governance();
+    let vkey = cluster.state.log_verifier().unwrap().to_string();
+    jump_ahead(&mut cluster);
+    let (first, future) = (cluster.state.audit_size(), cluster.now);
+    reset_time(&mut cluster);
+    let reset = cluster.state.audit_storage().clock_resets[0];
+    assert_eq!(
+        (reset.first, reset.from_ms, reset.to_ms),
+        (first, future, cluster.now)
+    );
+
+    cluster.sleep(HOUR);
+    let restore = BeginEpoch {
+        reset_time_ms: None,
+        ..recovery(&cluster)
+    };
+    cluster.accept(local_actor(), Body::BeginEpoch(restore));
+    let gaps = cluster.state.restore_gaps();
+    let periods = Vec::from_iter(gaps.iter().map(|gap| gap.since_ms..gap.until_ms));
+    assert_eq!(periods, [0..reset.to_ms, reset.to_ms..cluster.now]);
+    assert_eq!(gaps[0].vkey, vkey);
+}

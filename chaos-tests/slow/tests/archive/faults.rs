@@ -7,7 +7,7 @@ use chaos_tests::real_processes::operator::contents;
 use super::site::{FIRST, KEEP_A_SECOND, Log, Site};
 use super::store::Store;
 
-const LIST_EARLY: &str = "audit list --spiffe-id spiffe://site.test/early";
+const LIST_EARLY: &str = "audit list --spiffe-id spiffe://site.test/early --action x509.issue";
 const EXIT_TAMPERED: i32 = 8;
 
 #[test]
@@ -101,6 +101,23 @@ fn releasing_resumes_after_the_operator_accepts_a_lost_object() {
             site.run("audit tail --from 256 -o json")
                 .contains("site.test/late")
         );
+        site.wait_for_archive(&store, &log);
+        let offline = format!("audit verify {} --vkey '{}'", store.url(), log.vkey);
+        for command in [
+            LIST_EARLY,
+            "audit verify",
+            &offline,
+            "audit copy copy --leaves",
+            "audit export case.tar --since 1d",
+            "report soc2 --since 1d",
+        ] {
+            let output = site.run(&format!("{command} 2>&1"));
+            assert!(
+                output.contains("has lost events from 0 to 255"),
+                "{command}: {output}"
+            );
+        }
+        site.run("audit prove late/svid.pem");
     });
 }
 

@@ -41,6 +41,7 @@ fn restore_and_continue(store: &Store) {
     site.run(&format!("agent ban {agent}"));
     site.wait_for_release(site.fill_tile());
     site.run(&format!("entry delete {entry}"));
+    site.mint("lost");
     site.wait_for_archive(store, &old);
     site.cluster.kill(FIRST);
     site.cluster.delete_data(FIRST);
@@ -56,6 +57,23 @@ fn restore_and_continue(store: &Store) {
     site.resume(FIRST);
     assert_eq!(site.json(&format!("agent show {agent}"))["banned"], true);
     site.fails(&format!("entry show {entry}"), &entry);
+
+    let warning = site.run("audit who-held spiffe://site.test/lost 2>&1");
+    let advised = warning
+        .split('`')
+        .find_map(|part| part.strip_prefix("mintmark "));
+    let advised = advised
+        .expect(&warning)
+        .replace(" URL ", &format!(" {} ", store.url()));
+    let (export, print) = advised.split_once(" && mintmark ").unwrap();
+    site.run(export);
+    assert!(site.run(print).contains("/lost"));
+    site.fails("audit prove lost/svid.pem", &old.vkey);
+    site.run(&format!(
+        "audit prove lost/svid.pem --source {} --vkey '{}'",
+        store.url(),
+        old.vkey
+    ));
 
     let new = site.log();
     assert_ne!(new.name, old.name);

@@ -8,6 +8,7 @@ use mintmark_cli_common::record;
 use mintmark_client::failure::Failure;
 use mintmark_verifier::copy::copy_log;
 use mintmark_verifier::dropped::describe_drop;
+use mintmark_verifier::gaps::warn_of_lost_events;
 
 use super::log_args::LogArgs;
 
@@ -27,6 +28,7 @@ pub struct CopyArgs {
 pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
     let (source, verifier) = args.log_args.open_log(context).await?;
     let copy = copy_log(&source, &verifier, &args.folder, args.leaves, context).await?;
+    warn_of_lost_events(&copy.skipped);
     let contents = if copy.with_leaves {
         "with events"
     } else {
@@ -40,6 +42,7 @@ pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
         "with_leaves": copy.with_leaves;
         _: format!("{} leaves, {} of them new, {contents}", copy.leaves, copy.new_leaves) => label("copied");
         "first_available": copy.first_available;
+        "skipped": copy.skipped => omit_empty;
         _: dropped.unwrap_or_default() => optional_label("missing");
         "vkey": verifier.to_string() => label("key");
     })

@@ -17,9 +17,8 @@ use mintmark_events::detection::builtin::read_rules;
 use mintmark_events::detection::event::LeafEvent;
 use mintmark_events::detection::rule::{DetectionRule, parse_rules};
 use mintmark_events::detection::{Finding, SuspiciousActivityDetector};
-use mintmark_verifier::dropped::warn_of_dropped_events;
+use mintmark_verifier::gaps::warn_of_gaps;
 use mintmark_verifier::search::read_leaves_between;
-use mintmark_verifier::server::audit_client;
 use serde_json::Value;
 
 #[derive(Debug, Args)]
@@ -48,12 +47,12 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
             let now = context.now();
             let since = args.since.resolve(now);
             let channel = context.args.connect_server(&context.host).await?;
-            read_leaves_between(since..now, &channel, |leaf| {
+            let gaps = read_leaves_between(since..now, &channel, |leaf| {
                 found.extend(detector.observe(&LeafEvent::from(leaf)));
                 Ok(())
             })
             .await?;
-            warn_of_dropped_events(&audit_client(&channel), since).await?;
+            warn_of_gaps(&gaps);
         }
     }
     let records = found.iter().map(describe);

@@ -16,6 +16,7 @@ use mintmark_runtime::disk::MODE_SECRET;
 use mintmark_verifier::dropped::describe_drop;
 use mintmark_verifier::evidence::{self, EvidenceManifest};
 use mintmark_verifier::export::{CollectedPeriod, FilesByName, collect_period};
+use mintmark_verifier::gaps::warn_of_lost_events;
 use mintmark_verifier::redacted_config::redact_config;
 
 use super::log_args::LogArgs;
@@ -77,10 +78,9 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
         range,
         mut files,
         follows_drop,
+        skipped,
+        warnings,
     } = collect_period(&source, &verifier, since..until).await?;
-    if follows_drop {
-        warn_of_partial_period(range.start);
-    }
     if range.start == 0 {
         print_note(
             "warning: the period starts before the first audit event, so the file has no evidence for that earlier time",
@@ -96,6 +96,9 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     files.extend(incident);
     let mut manifest = EvidenceManifest::new(&verifier, &range, since..until, now);
     manifest.follows_drop = follows_drop;
+    (manifest.skipped, manifest.warnings) = (skipped, warnings);
+    warn_of_partial_period(&manifest);
+    warn_of_lost_events(&manifest.skipped);
     let content = evidence::write_evidence(&manifest, files)?;
     context.write_with_owner(None, &args.file, &content, MODE_SECRET)?;
     context.output.print_record(&record! {
@@ -111,11 +114,15 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn warn_of_partial_period(first_available: u64) {
-    print_note(&format!(
-        "warning: {}, so the file has no evidence for that part of the period",
-        describe_drop(first_available)
-    ));
+pub(super) fn warn_of_partial_period(manifest: &EvidenceManifest) {
+    let dropped = manifest.follows_drop.then(|| describe_drop(manifest.from));
+    for reason in dropped.iter().chain(&manifest.warnings) {
+        // The manifest may come from another party.
+        let reason = reason.replace(char::is_control, " ");
+        print_note(&format!(
+            "warning: {reason}, so the file has no evidence for that part of the period"
+        ));
+    }
 }
 
 /// Adds the trust bundle and the configuration, as context for the audit events.

@@ -19,7 +19,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
-use mintmark_verifier::dropped::warn_of_dropped_events;
+use mintmark_verifier::gaps::{check_empty_result, warn_of_gaps};
 use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial, search_leaves_with_notice};
 use mintmark_verifier::server::Client;
 use tokio::sync::mpsc::unbounded_channel;
@@ -114,14 +114,13 @@ impl ListArgs {
             denied: self.denied,
             since_ms: time(self.since),
             until_ms: time(self.until),
-            held_at_ms: 0,
-            local_only: false,
             // Request one extra event to detect whether the list is truncated.
             limit: self
                 .limit
                 .or(self.latest)
                 .map_or(0, |limit| limit.saturating_add(1)),
             from_end: self.latest.is_some(),
+            ..wire::SearchRequest::default()
         }
     }
 }
@@ -153,12 +152,11 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
         query.entry_id = resolve_entry_id(&mut entries, query.entry_id).await?;
     }
     let limit = args.limit.or(args.latest).unwrap_or(u64::MAX);
-    let since = Timestamp::from_unix_millis(query.since_ms);
-    let found = print_matches(client.clone(), query, limit, args, context).await?;
-    // A full list of the latest events does not depend on earlier ones.
-    if args.latest.is_none() || found < limit {
-        warn_of_dropped_events(&client, since).await?;
+    let (found, gaps) = print_matches(client, query, limit, args, context).await?;
+    if found == 0 {
+        check_empty_result(&gaps)?;
     }
+    warn_of_gaps(&gaps);
     if found > limit {
         print_note(&format!(
             "more events match than the limit of {limit}: raise the limit to see them"
@@ -173,14 +171,14 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
     Ok(())
 }
 
-/// Prints at most `limit` events, and returns how many the server sent.
+/// Prints at most `limit` events, and returns how many the server sent, and the gaps.
 async fn print_matches(
     client: Client,
     query: wire::SearchRequest,
     limit: u64,
     args: &ListArgs,
     context: &Context,
-) -> Result<u64, Failure> {
+) -> Result<(u64, Vec<wire::Gap>), Failure> {
     // Both futures run on this task, so the queue grows only while names are being looked up.
     let (sender, mut receiver) = unbounded_channel();
     let search = async move {
@@ -196,7 +194,7 @@ async fn print_matches(
         let searched =
             search_leaves_with_notice(client, query, consistency, note_full_scan, enqueue).await;
         // A failed search is reported after the events that it did find.
-        Ok(searched.map(|()| found))
+        Ok(searched.map(|gaps| (found, gaps)))
     };
     let print = async {
         let (mut names, mut batch) = (Names::default(), Vec::new());

@@ -13,6 +13,7 @@ use mintmark_client::time_format::format_unix_millis;
 use mintmark_reports::{is_report, leaf_subject};
 use mintmark_verifier::dropped::describe_drop;
 use mintmark_verifier::evidence::{Evidence, INCIDENT_REPORT_KIND};
+use mintmark_verifier::gaps::warn_of_lost_events;
 use mintmark_verifier::log_source::LogSource;
 use mintmark_verifier::offline::{
     ExpectedLeaves, VerifiedLog, VerifiedProof, VerifyOptions, is_proof, verify_log, verify_proof,
@@ -83,6 +84,7 @@ async fn verify_offline(
     let path = Path::new(url_or_path);
     let mut expected = ExpectedLeaves {
         range: 0..u64::MAX,
+        lost: Vec::new(),
         incident: None,
     };
     let source = if !url_or_path.starts_with("http") && context.host.disk.is_file(path) {
@@ -107,9 +109,8 @@ async fn verify_offline(
         let incident = evidence.incident_document();
         expected.incident = incident.map(|text| leaf_subject(INCIDENT_REPORT_KIND, text));
         expected.range = evidence.range();
-        if evidence.follows_drop() {
-            warn_of_partial_period(expected.range.start);
-        }
+        expected.lost.clone_from(&evidence.manifest().skipped);
+        warn_of_partial_period(evidence.manifest());
         LogSource::InMemoryFiles(evidence.into_files())
     } else {
         args.key.open_copy(url_or_path, &verifier, context).await?
@@ -163,7 +164,9 @@ fn print_server_log(
     consistency: Consistency,
     context: &Context,
 ) -> Result<(), Failure> {
-    let checked = log.leaves.saturating_sub(log.first_available);
+    warn_of_lost_events(&log.skipped);
+    let skipped: u64 = log.skipped.iter().map(|lost| lost.end - lost.first).sum();
+    let checked = log.leaves.saturating_sub(log.first_available + skipped);
     let mut verified = format!("{checked} leaves, all in order");
     if log.only_hashes > 0 {
         let (erased, lost) = (log.only_hashes - log.lost, log.lost);
@@ -181,6 +184,7 @@ fn print_server_log(
         "only_hashes": log.only_hashes;
         "lost": log.lost;
         "newer": log.newer;
+        "skipped": log.skipped => omit_empty;
         "root": hex::encode(log.root) => label("root");
         "checkpoint_size": log.checkpoint_size;
         _: format!("signed at {} leaves, signature and root match", log.checkpoint_size) => label("checkpoint");
@@ -231,6 +235,7 @@ fn print_proof(proof: VerifiedProof, args: &VerifyArgs, context: &Context) -> Re
 
 /// Prints the verification result. If the events were already printed, prints only a short note instead.
 fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), Failure> {
+    warn_of_lost_events(&log.skipped);
     let what = if log.with_leaves || log.checked == 0 {
         "leaves, all in order"
     } else {
@@ -269,6 +274,7 @@ fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), 
         "with_leaves": log.with_leaves;
         "only_hashes": log.only_hashes;
         "newer": log.newer;
+        "skipped": log.skipped => omit_empty;
         "incident": log.incident => omit_empty;
         _: incident.unwrap_or_default() => optional_label("incident");
     };

@@ -13,10 +13,9 @@ use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_verifier::dropped::warn_of_dropped_events;
-use mintmark_verifier::holders::{
-    HeldSvid, LONGEST_EXPECTED_TTL, find_held_svids, may_be_incomplete, may_be_named,
-};
+use mintmark_proto::mintmark::audit::v1::GapKind;
+use mintmark_verifier::gaps::{check_empty_result, warn_of_gaps};
+use mintmark_verifier::holders::{HeldSvid, find_held_svids, may_be_incomplete, may_be_named};
 use mintmark_verifier::server::Client;
 
 use super::search::note_full_scan;
@@ -51,7 +50,11 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
     let now = context.now();
     let at = args.at.map_or(now, |at| at.resolve(now));
     let (wanted, consistency) = (args.spiffe_id.to_string(), args.consistency.consistency);
-    let held = find_held_svids(client.clone(), &wanted, at, consistency, note_full_scan).await?;
+    let (held, mut gaps) =
+        find_held_svids(client.clone(), &wanted, at, consistency, note_full_scan).await?;
+    if held.is_empty() {
+        check_empty_result(&gaps)?;
+    }
     resource::print_list(held.iter().map(describe).collect(), "SVIDs", context).await?;
     if held
         .iter()
@@ -69,13 +72,14 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
         let channel = context.args.connect_server(&context.host).await?;
         warn_about_foreign_ids(channel, &[Some(&wanted)]).await;
     }
-    warn_of_dropped_events(&client, at.saturating_sub(LONGEST_EXPECTED_TTL)).await?;
     if may_be_incomplete(client, at, consistency).await? {
+        gaps.retain(|gap| gap.kind() != GapKind::Erased);
         print_note(
             "Some events from the preceding 30 days have been erased or lost, so SVIDs issued in that period may \
              be missing. Check an older copy or export of the log.",
         );
     }
+    warn_of_gaps(&gaps);
     if at > now {
         print_note("this time is in the future: more SVIDs may be issued before then");
     }

@@ -4,10 +4,11 @@ use std::path::Path;
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_records::erased::erase_leaf_content;
-use mintmark_records::leaf::REASON_ARCHIVED_PLACEHOLDERS;
+use mintmark_records::leaf::{REASON_ACCEPTED_LOSS, REASON_ARCHIVED_PLACEHOLDERS};
 use mintmark_tlog::tile::{decode_bundle, encode_bundle};
 use prost::Message as _;
 
+use super::log::time;
 use super::{Log, json, refused};
 
 /// Archives a log as a write-once store would: without a `checkpoint` file. Returns its key.
@@ -148,4 +149,53 @@ fn a_placeholder_is_accepted_only_where_the_log_allows_one() {
     }
     erase_first_of("001");
     refused(root, &verify, 3, &["event 256 is missing"]);
+}
+
+#[test]
+fn a_lost_object_is_skipped_and_named_once_the_log_accepts_its_loss() {
+    let temporary = tempfile::tempdir().unwrap();
+    let (root, log) = (temporary.path(), &mut Log::new(800));
+    let vkey = &archive(root, 1, 800, "part 1 0");
+    let record = Leaf {
+        action: "audit.archive".into(),
+        reason: format!("{REASON_ACCEPTED_LOSS}1/tile/entries/001"),
+        ..log.next()
+    };
+    log.append(record.encode_to_vec());
+    log.publish(&root.join("1"), true);
+    std::fs::remove_file(root.join("1/tile/entries/001")).unwrap();
+    let run = |command: &[&str]| json(root, &[command, &["--vkey", vkey]].concat());
+    let export = |since| {
+        run(&[
+            "export",
+            "case.tar",
+            "--source",
+            "1",
+            "--since",
+            &time(since),
+            "--until",
+            &time(700),
+        ])
+    };
+    let verify = ["verify", "1", "--vkey", vkey];
+    refused(root, &verify, 3, &["tile/entries/001"]);
+    assert_eq!(export(600)["leaves"], 100, "an unrelated period");
+
+    let newest = root.join(format!("1/checkpoints/{}-801", !801_u64));
+    std::fs::rename(root.join("1/checkpoint"), newest).unwrap();
+    for result in [
+        run(&["verify", "1", "--seen", "seen"]),
+        run(&["copy", "copy", "--leaves", "--source", "1"]),
+        export(300),
+        run(&["verify", "case.tar"]),
+    ] {
+        assert_eq!(
+            result["skipped"],
+            serde_json::json!([{"first": 256, "end": 512}])
+        );
+    }
+    assert!(root.join("seen").exists());
+    assert_eq!(run(&["verify", "copy"])["only_hashes"], 256);
+    std::fs::remove_file(root.join("1/tile/entries/002")).unwrap();
+    refused(root, &verify, 3, &["tile/entries/002"]);
 }

@@ -10,6 +10,7 @@ use mintmark_tlog::tile::TILE_WIDTH;
 
 use super::{LeafContents, SignedLog, TileLeaves};
 use crate::dropped::{is_absent, recorded_boundary};
+use crate::gaps::LostEvents;
 use crate::leaf::read_hashed_leaf;
 use crate::log_source::{LogSource, missing_file_error};
 use crate::server::fetch_log_info;
@@ -51,7 +52,8 @@ impl SignedLog<'_> {
         if let LogSource::Server(client, consistency) = self.source {
             let info = fetch_log_info(client, *consistency).await?;
             self.dropped_tiles = 0..info.first_available / TILE_WIDTH;
-            self.first_local_tile = info.first_local / TILE_WIDTH;
+            self.accepted_losses = LostEvents::reported_in(&info);
+            self.info = info;
         }
         Ok(())
     }
@@ -106,16 +108,18 @@ impl SignedLog<'_> {
                 for (index, bytes) in tile.leaves() {
                     boundary = boundary.max(recorded_boundary(&read_hashed_leaf(index, bytes)?));
                 }
+                end = tile.tile_index;
                 Ok(())
             };
             match self
                 .read_tiles(wanted, LeafContents::IfAvailable, &mut on_tile)
                 .await
             {
+                // The record may precede a lost object.
+                Err(failure) if self.is_damage(&failure) => end -= 1,
                 Err(failure) if is_absent(&failure) => break,
                 read => read?,
             }
-            end = start;
         }
         self.verified_boundary = boundary;
         Ok(boundary.unwrap_or(0))

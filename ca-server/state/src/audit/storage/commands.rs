@@ -7,14 +7,18 @@ use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
-use crate::core::format::FORMAT_AUDIT_ARCHIVE;
+use crate::core::format::{FORMAT_ARCHIVE_INDEX, FORMAT_AUDIT_ARCHIVE};
 
 impl ReplicatedCommand for RecordAuditArchive {
     const APPLY: Apply<Self> = State::record_audit_archive;
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_AUDIT_ARCHIVE,
+            min_format: if self.index.is_some() {
+                FORMAT_ARCHIVE_INDEX
+            } else {
+                FORMAT_AUDIT_ARCHIVE
+            },
             senders: vec![Sender::Server],
             permission: Needs::NoRole,
             review: Review::Exempt,
