@@ -29,7 +29,13 @@ const LAYERS: [(&str, &[&str]); 10] = [
     ),
     (
         "benches",
-        &["chaos-tests", "workload-api", "ca-server", "node-agent"],
+        &[
+            "chaos-tests",
+            "workload-api",
+            "client",
+            "ca-server",
+            "node-agent",
+        ],
     ),
     (
         "chaos-tests",
