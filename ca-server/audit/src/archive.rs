@@ -3,10 +3,13 @@
 //! Only the leader writes. The content of an object depends only on the log, so a deposed leader's late write is
 //! harmless, and its successor verifies what it finds. Neither start-up nor issuance waits for the archive.
 
+mod deletion;
+mod expiry;
 mod health;
 mod indexing;
 mod job;
 mod metrics;
+mod other_logs;
 mod ownership;
 mod progress;
 mod release;
@@ -17,10 +20,11 @@ mod tests;
 mod upload;
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_archive::{ArchiveConfig, ArchiveError, ObjectError, ObjectStore};
+use mintmark_archive::{ArchiveConfig, ArchiveError, ArchiveUrl, ObjectError, ObjectStore};
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::Host;
@@ -40,6 +44,9 @@ pub struct Archive {
     store: Option<Arc<CountingStore>>,
     url: Arc<str>,
     interval: Duration,
+    is_read_only: bool,
+    /// The archive's directory and the data directory, unless the archive is a bucket.
+    directories: Option<[PathBuf; 2]>,
     status: Arc<Mutex<ArchiveStatus>>,
     read_failed: Arc<Notify>,
 }
@@ -53,6 +60,17 @@ struct ArchiveStatus {
     suspects: BTreeSet<String>,
     /// Makes the job check the archive even if the log is idle.
     has_failed_read: bool,
+    leader: LeaderFindings,
+}
+
+/// See `AuditArchiveHealth`.
+#[derive(Debug, Clone, Default)]
+struct LeaderFindings {
+    deletion_problem: String,
+    withheld_log: String,
+    /// The time of its last event, and its name.
+    foreign_log: Option<(i64, String)>,
+    is_on_data_volume: bool,
 }
 
 impl Archive {
@@ -68,12 +86,23 @@ impl Archive {
 
     /// # Errors
     /// If the configuration is invalid. The store is not contacted.
-    pub fn open(host: &Host, config: Option<&ArchiveConfig>) -> Result<Self, ObjectError> {
+    pub fn open(
+        host: &Host,
+        config: Option<&ArchiveConfig>,
+        data_dir: &Path,
+    ) -> Result<Self, ObjectError> {
         let Some(config) = config else {
             return Ok(Self::default());
         };
         let store = mintmark_archive::open(host, config)?;
-        Ok(Self::new(store, config.url.to_string(), config.interval))
+        Ok(Self {
+            is_read_only: config.read_only,
+            directories: match &config.url {
+                ArchiveUrl::Directory(root) => Some([root.clone(), data_dir.to_owned()]),
+                ArchiveUrl::S3 { .. } => None,
+            },
+            ..Self::new(store, config.url.to_string(), config.interval)
+        })
     }
 
     #[must_use]

@@ -161,13 +161,21 @@ fn bounded(mut health: Health) -> Health {
         trouble.what = short(&trouble.what);
     }
     if let Some(archive) = &mut health.audit_archive {
+        archive.lost.truncate(DAMAGED_OBJECTS_MAX);
         archive.damaged.truncate(DAMAGED_OBJECTS_MAX);
         let texts = [
             &mut archive.url,
             &mut archive.problem,
             &mut archive.release_blocked_by,
+            &mut archive.deletion_problem,
+            &mut archive.withheld_log,
+            &mut archive.foreign_log,
         ];
-        for text in texts.into_iter().chain(&mut archive.damaged) {
+        for text in texts
+            .into_iter()
+            .chain(&mut archive.damaged)
+            .chain(&mut archive.lost)
+        {
             *text = short(text);
         }
     }

@@ -145,7 +145,11 @@ async fn start_components(
     config: &Config,
     tasks: &Tasks,
 ) -> Result<Components, StartError> {
-    let archive = Archive::open(host, config.audit_archive.as_ref());
+    let archive = Archive::open(
+        host,
+        config.audit_archive.as_ref(),
+        identity_files.data_dir(),
+    );
     // The configuration check has already validated these settings.
     let archive = archive.map_err(|error| StartError::Internal(error.to_string()))?;
     let leaves = Arc::new(CommittedLog::new(consensus.clone()).with_archive(archive.clone()));

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mintmark_archive::{ArchiveConfig, ArchiveUrl};
+use mintmark_archive::{ArchiveConfig, ArchiveUrl, S3Encryption};
 use mintmark_runtime::config::DurationText;
 use serde::Deserialize;
 
@@ -25,6 +25,10 @@ pub struct RawArchive {
     pub region: Option<String>,
     /// PEM file of the CA that signed the endpoint's certificate.
     pub ca_file: Option<PathBuf>,
+    /// The server-side encryption that uploads request; default: the bucket's.
+    pub sse: Option<String>,
+    pub sse_kms_key_id: Option<String>,
+    pub read_only: bool,
     /// How often new events are archived; default `1m`.
     pub interval: Option<String>,
 }
@@ -64,7 +68,10 @@ impl RawArchive {
             );
         }
         let url = faults.ok_or_add("audit.archive.url", self.url.parse::<ArchiveUrl>())?;
+        let encryption = S3Encryption::new(self.sse.as_deref(), self.sse_kms_key_id.as_deref());
         let config = ArchiveConfig {
+            encryption: faults.ok_or_add("audit.archive.sse", encryption)?,
+            read_only: self.read_only,
             endpoint: self.endpoint.clone(),
             region: self.region.clone(),
             ca_file: self.ca_file.clone(),
@@ -97,6 +104,7 @@ mod tests {
             .unwrap();
         assert_eq!(archive.url.to_string(), "file:///archive");
         for (section, expected) in [
+            ("url = 's3://logs'\nsse = 'kms'", "audit.archive.sse"),
             ("", "audit.archive.url"),
             ("url = 'file:///data/archive'", "inside data_dir"),
             ("url = 'file://relative'", "audit.archive.url"),

@@ -9,6 +9,7 @@
     reason = "tests"
 )]
 
+mod expiring;
 mod faults;
 mod reading;
 mod releasing;

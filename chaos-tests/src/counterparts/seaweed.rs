@@ -86,15 +86,22 @@ impl SeaweedFs {
     pub fn versions(&self) -> Vec<String> {
         let listing = String::from_utf8(self.request("?versions=", &[])).unwrap();
         assert!(listing.contains("<IsTruncated>false"), "too many objects");
-        let keys = listing.split("<Key>").skip(1);
+        let versions = listing.split("<Version>").skip(1);
+        let keys = versions.map(|version| version.split_once("<Key>").unwrap().1);
         keys.map(|rest| rest.split_once('<').unwrap().0.to_owned())
             .collect()
     }
 
+    /// Skips an object that has been deleted.
     pub fn download(&self, key: &str, directory: &Path) {
+        let output = signed_request(&format!("/{key}"), &[]);
+        if String::from_utf8_lossy(&output.stderr).contains("error: 404") {
+            return;
+        }
+        assert!(output.status.success(), "{key}: {output:?}");
         let file = directory.join(key);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
-        std::fs::write(file, self.request(&format!("/{key}"), &[])).unwrap();
+        std::fs::write(file, output.stdout).unwrap();
     }
 }
 

@@ -73,6 +73,7 @@ pub fn check_cluster<'a>(
         findings.extend(cluster::cluster_findings(&status, now, &restart, key, path));
         findings.extend(members::member_findings(&status));
         findings.extend(audit_archive::finding(&status));
+        findings.extend(audit_archive::store_findings(&status));
         // Both wait for a server that is down.
         let (agents, nodes) = tokio::join!(
             agents::findings(channel.clone(), &status, has_quorum, path, now),

@@ -259,6 +259,12 @@ fn retention(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
         kept(settings.keep_denials_seconds),
         kept(settings.keep_changes_seconds)
     );
+    if settings.keep_archive_seconds > 0 && !settings.drop_unarchived {
+        summary = format!(
+            "Events are retained {}",
+            kept(settings.keep_archive_seconds)
+        );
+    }
     if settings.keep_local_seconds > 0 {
         let window = kept(settings.keep_local_seconds);
         summary = match settings.drop_unarchived {

@@ -1,5 +1,6 @@
 //! One log of an archive, presented as a plain C2SP log. Only [`ArchivedLog::verified`] verifies anything.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,14 +12,13 @@ use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel, decode_bundle, decode_h
 use mintmark_tlog::tree::HASH_LENGTH;
 
 use crate::layout::{
-    CHECKPOINT, CHECKPOINTS, DESCRIPTION, ERASED_SUFFIX, LogDescription, checkpoint_path,
-    checkpoint_size, join, tile_path,
+    CHECKPOINT, CHECKPOINTS, DESCRIPTION, ERASED_SUFFIX, LOGS_MAX, LogDescription, checkpoint_path,
+    checkpoint_size, join, log_epoch, tile_path,
 };
 use crate::{
     ArchiveConfig, ArchiveError, ArchivePart, ArchiveUrl, ObjectError, ObjectStore, VerifiedTiles,
 };
 
-const LOGS_MAX: usize = 1000;
 /// More than one, so that a stray file does not hide the newest checkpoint.
 const CHECKPOINTS_LISTED: usize = 16;
 
@@ -42,7 +42,10 @@ impl ArchivedLog {
         Box::pin(async move {
             let directory = log.unwrap_or_default().to_owned();
             let path = join(&directory, DESCRIPTION);
-            let Some(content) = store.get(&path).await? else {
+            let Some(content) = store.get_if_readable(&path).await? else {
+                if let Some(log) = Self::without_description(&store, &directory).await? {
+                    return Ok(log);
+                }
                 if log.is_some() {
                     return Err(ArchiveError::NoLog(format!(
                         "the archive does not contain the log {directory}"
@@ -63,6 +66,47 @@ impl ArchivedLog {
                 description,
             })
         })
+    }
+
+    /// A lifecycle rule deletes the description before the log's other objects, but after all earlier parts.
+    async fn without_description(
+        store: &Arc<dyn ObjectStore>,
+        directory: &str,
+    ) -> Result<Option<Self>, ObjectError> {
+        let mut log = Self {
+            store: Arc::clone(store),
+            directory: directory.to_owned(),
+            description: LogDescription::default(),
+        };
+        let Some(note) = log.newest_checkpoint().await? else {
+            return Ok(None);
+        };
+        log.description.origin = String::from_utf8_lossy(&note)
+            .chars()
+            .take_while(|one| !one.is_control())
+            .collect();
+        log.description.parts.push(ArchivePart {
+            log: directory.to_owned(),
+            first: 0,
+        });
+        Ok(Some(log))
+    }
+
+    /// Returns the sizes of the newest checkpoints in a log's directory, in descending order.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn checkpoint_sizes(
+        store: &dyn ObjectStore,
+        log: &str,
+    ) -> Result<Vec<u64>, ObjectError> {
+        let names = store
+            .list(&join(log, CHECKPOINTS), CHECKPOINTS_LISTED)
+            .await?;
+        Ok(names
+            .iter()
+            .filter_map(|name| checkpoint_size(name))
+            .collect())
     }
 
     /// Opens the log at `url`, or the latest log of the archive at `url`, with settings from the environment.
@@ -88,7 +132,7 @@ impl ArchivedLog {
         &self.description.origin
     }
 
-    /// Returns the verifier key that the archive claims for the log.
+    /// Returns the verifier key that the archive claims for the log. It is empty if the description has expired.
     #[must_use]
     pub fn vkey(&self) -> &str {
         &self.description.vkey
@@ -97,6 +141,17 @@ impl ArchivedLog {
     #[must_use]
     pub fn parts(&self) -> &[ArchivePart] {
         &self.description.parts
+    }
+
+    /// See [`LogDescription::follows`].
+    #[must_use]
+    pub fn follows(&self) -> &BTreeMap<String, u64> {
+        &self.description.follows
+    }
+
+    #[must_use]
+    pub fn directory(&self) -> &str {
+        &self.directory
     }
 
     #[must_use]
@@ -156,9 +211,8 @@ impl ArchivedLog {
     /// Adding objects, which even a write-once store allows, must not make an old checkpoint pass as the newest. A note
     /// under the name of another size is therefore returned as empty, and the copy at `checkpoint` is never used.
     async fn newest_checkpoint(&self) -> Result<Option<Bytes>, ObjectError> {
-        let directory = join(&self.directory, CHECKPOINTS);
-        let names = self.store.list(&directory, CHECKPOINTS_LISTED).await?;
-        let Some(size) = names.iter().find_map(|name| checkpoint_size(name)) else {
+        let sizes = Self::checkpoint_sizes(&*self.store, &self.directory).await?;
+        let Some(&size) = sizes.first() else {
             return Ok(None);
         };
         let path = checkpoint_path(&self.directory, size);
@@ -213,11 +267,10 @@ fn cut(mut full: Bytes, tile: TileId) -> Bytes {
 }
 
 fn latest_log(names: &[String]) -> Result<&str, ArchiveError> {
-    let epoch = |name: &str| name.split('-').next()?.parse::<u64>().ok();
-    let latest = names.iter().filter_map(|name| epoch(name)).max();
+    let latest = names.iter().filter_map(|name| log_epoch(name)).max();
     let names = names.iter().map(String::as_str);
     let logs: Vec<_> = names
-        .filter(|name| latest.is_some() && epoch(name) == latest)
+        .filter(|name| latest.is_some() && log_epoch(name) == latest)
         .collect();
     match logs[..] {
         [log] => Ok(log),

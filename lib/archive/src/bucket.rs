@@ -17,7 +17,7 @@ pub(crate) struct BucketStore {
     bucket: S3Bucket,
     prefix: String,
     url: ArchiveUrl,
-    /// Set once the server has rejected `If-None-Match` as not implemented.
+    /// Set once the server has rejected `If-None-Match`.
     lacks_conditions: AtomicBool,
 }
 
@@ -31,7 +31,13 @@ impl BucketStore {
         let location = config.location(bucket).map_err(ObjectError::Unavailable)?;
         let client = AwsClient::new(host, &config.environment);
         Ok(Self {
-            bucket: S3Bucket::new(client, location, config.ca_file.clone(), OBJECT_BYTES_MAX),
+            bucket: S3Bucket::new(
+                client,
+                location,
+                config.ca_file.clone(),
+                config.encryption.clone(),
+                OBJECT_BYTES_MAX,
+            ),
             prefix: prefix.to_owned(),
             url: config.url.clone(),
             lacks_conditions: AtomicBool::new(false),
@@ -43,9 +49,14 @@ impl BucketStore {
         match error {
             // Without the permission to list, S3 also returns 403 for an object that does not exist.
             S3Error::Cloud(CloudError::Rejected { code, .. }) if code == "AccessDenied" => {
-                ObjectError::Refused(format!(
-                    "{text}; readers need s3:GetObject and s3:ListBucket, and servers also need s3:PutObject"
-                ))
+                let advice = match verb {
+                    "write" => {
+                        "servers need s3:PutObject, and `audit.archive.sse` if the bucket's policy requires an encryption header"
+                    }
+                    "delete" => "servers need s3:DeleteObject",
+                    _ => "readers need s3:GetObject and s3:ListBucket",
+                };
+                ObjectError::Refused(format!("{text}; {advice}"))
             }
             S3Error::Cloud(CloudError::Rejected { .. }) | S3Error::Exists => {
                 ObjectError::Refused(text)
@@ -62,6 +73,10 @@ impl ObjectStore for BucketStore {
             Ok(content) => Ok(Some(content)),
             Err(S3Error::NoSuchKey) => Ok(None),
             Err(S3Error::TooLarge) => Ok(Some(Bytes::new())),
+            Err(error) if error.is_unreadable_object() => Err(ObjectError::Unreadable {
+                path: path.to_owned(),
+                message: format!("cannot read {}/{path}: {error}", self.url),
+            }),
             Err(error) => Err(self.error("read", path, &error)),
         }
     }
@@ -75,16 +90,16 @@ impl ObjectStore for BucketStore {
             {
                 Ok(()) => return Ok(Created::New),
                 Err(S3Error::Exists) => return Ok(Created::Exists),
-                Err(S3Error::NotImplemented) => {
-                    self.lacks_conditions.store(true, Ordering::Relaxed)
-                }
+                Err(error) if error.may_reject_a_header() => {}
                 Err(error) => return Err(self.error("write", path, &error)),
             }
         }
         if self.get(path).await?.is_some() {
             return Ok(Created::Exists);
         }
-        self.replace(path, content).await.map(|()| Created::New)
+        self.replace(path, content).await?;
+        self.lacks_conditions.store(true, Ordering::Relaxed);
+        Ok(Created::New)
     }
 
     async fn replace(&self, path: &str, content: Bytes) -> Result<(), ObjectError> {
@@ -95,11 +110,21 @@ impl ObjectStore for BucketStore {
         written.map_err(|error| self.error("write", path, &error))
     }
 
-    async fn list(&self, directory: &str, limit: usize) -> Result<Vec<String>, ObjectError> {
+    async fn delete(&self, path: &str) -> Result<(), ObjectError> {
+        let deleted = self.bucket.delete(&join(&self.prefix, path)).await;
+        deleted.map_err(|error| self.error("delete", path, &error))
+    }
+
+    async fn list_after(
+        &self,
+        directory: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<String>, ObjectError> {
         let prefix = join(&self.prefix, &join(directory, ""));
-        let listed = self.bucket.list(&prefix, limit).await;
+        let listed = self.bucket.list(&prefix, after, limit).await;
         let mut names = listed.map_err(|error| self.error("list", directory, &error))?;
-        names.retain(|name| is_name(name));
+        names.retain(|name| is_name(name) && name.as_str() > after);
         Ok(names)
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use mintmark_cloud::aws::s3::S3Location;
+use mintmark_cloud::aws::s3::{S3Encryption, S3Location};
 use mintmark_runtime::environment::Environment;
 
 use crate::layout::{is_name, join};
@@ -92,6 +92,9 @@ pub struct ArchiveConfig {
     pub region: Option<String>,
     /// Replaces the system's root certificates.
     pub ca_file: Option<PathBuf>,
+    pub encryption: S3Encryption,
+    /// Whether the server only reads, as in a restore drill.
+    pub read_only: bool,
     /// The minimum time between two archived checkpoints.
     pub interval: Duration,
     /// Provides the defaults above, and selects the credential source.
@@ -109,6 +112,8 @@ impl ArchiveConfig {
             endpoint: None,
             region: None,
             ca_file: None,
+            encryption: S3Encryption::default(),
+            read_only: false,
             interval: Self::DEFAULT_INTERVAL,
             environment: Environment::from_process(),
         }
@@ -121,8 +126,8 @@ impl ArchiveConfig {
     pub fn check(&self) -> Result<(), String> {
         match &self.url {
             ArchiveUrl::S3 { bucket, .. } => self.location(bucket).map(drop),
-            _ if self.endpoint.is_some() || self.region.is_some() || self.ca_file.is_some() => {
-                Err("`endpoint`, `region` and `ca_file` apply only to an s3:// URL".to_owned())
+            _ if self.endpoint.is_some() || self.region.is_some() || self.ca_file.is_some() || self.encryption != S3Encryption::default() => {
+                Err("`endpoint`, `region`, `ca_file`, `sse` and `sse_kms_key_id` apply only to an s3:// URL".to_owned())
             }
             ArchiveUrl::Directory(_) => Ok(()),
         }

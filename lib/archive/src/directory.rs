@@ -128,12 +128,37 @@ impl ObjectStore for DirectoryStore {
         self.write(path, content, true).await.map(drop)
     }
 
-    async fn list(&self, directory: &str, limit: usize) -> Result<Vec<String>, ObjectError> {
+    async fn delete(&self, path: &str) -> Result<(), ObjectError> {
+        let depth = path.matches('/').count();
+        let work = move |disk: &dyn Disk, file: &Path| {
+            if let Err(error) = disk.remove_file(file)
+                && error.kind() != ErrorKind::NotFound
+            {
+                return Err(error);
+            }
+            // As in a bucket, a directory disappears with its last object.
+            let _ = file
+                .ancestors()
+                .skip(1)
+                .take(depth)
+                .try_for_each(|directory| disk.remove_folder(directory));
+            Ok(())
+        };
+        self.run("delete", path, work).await
+    }
+
+    async fn list_after(
+        &self,
+        directory: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<String>, ObjectError> {
+        let after = after.to_owned();
         let work = move |disk: &dyn Disk, directory: &Path| match disk.list(directory) {
             // The filter skips temporary files.
             Ok(names) => Ok(names
                 .into_iter()
-                .filter(|name| is_name(name))
+                .filter(|name| is_name(name) && *name > after)
                 .take(limit)
                 .collect()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),

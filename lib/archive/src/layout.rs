@@ -13,6 +13,7 @@
 //! A restore continues the tree in a new LOG. Tiles that servers had already released stay in the earlier directories,
 //! so a log consists of one or more parts.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
@@ -20,6 +21,8 @@ use mintmark_tlog::tile::{TILE_WIDTH, TileId};
 
 use crate::ArchivePart;
 
+/// Bounds a listing of the archive's root.
+pub const LOGS_MAX: usize = 1000;
 pub const CLUSTER: &str = "cluster";
 pub const DESCRIPTION: &str = "log";
 pub const CHECKPOINT: &str = "checkpoint";
@@ -45,6 +48,16 @@ pub fn join(directory: &str, name: &str) -> String {
 #[must_use]
 pub fn log_name(origin: &str) -> &str {
     origin.rsplit('/').next().unwrap_or(origin)
+}
+
+/// Returns the epoch of a log, or `None` if `name` is not a log's directory.
+#[must_use]
+pub fn log_epoch(name: &str) -> Option<u64> {
+    let (epoch, suffix) = name.split_once('-').unwrap_or((name, ""));
+    epoch
+        .parse()
+        .ok()
+        .filter(|_| suffix.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 /// Returns the index after the last leaf that a tile covers.
@@ -85,13 +98,19 @@ pub fn events_at(path: &str) -> Option<Range<u64>> {
 /// S3 lists only in ascending order, so the name starts with a number that decreases as the log grows.
 #[must_use]
 pub fn checkpoint_path(log: &str, size: u64) -> String {
-    join(log, &format!("{CHECKPOINTS}/{:020}-{size}", !size))
+    join(log, &join(CHECKPOINTS, &checkpoint_name(size)))
+}
+
+#[must_use]
+pub fn checkpoint_name(size: u64) -> String {
+    format!("{:020}-{size}", !size)
 }
 
 /// Parses a name in the directory of checkpoints. Other spellings of the numbers would sort out of order.
-pub(crate) fn checkpoint_size(name: &str) -> Option<u64> {
+#[must_use]
+pub fn checkpoint_size(name: &str) -> Option<u64> {
     let size = name.split_once('-')?.1.parse().ok()?;
-    (checkpoint_path("", size) == join(CHECKPOINTS, name)).then_some(size)
+    (checkpoint_name(size) == name).then_some(size)
 }
 
 /// The content of `LOG/log`. It is not signed, so a verifier needs another source for the key.
@@ -101,6 +120,8 @@ pub struct LogDescription {
     pub vkey: String,
     /// Ends with the log's own part.
     pub parts: Vec<ArchivePart>,
+    /// The sizes of the other logs when this one was added. If one has grown since, two clusters ran at once.
+    pub follows: BTreeMap<String, u64>,
 }
 
 impl LogDescription {
@@ -120,6 +141,10 @@ impl LogDescription {
                         first: first.parse().ok()?,
                     });
                 }
+                Some(("follows", other)) => {
+                    let (name, size) = other.split_once(' ')?;
+                    log.follows.insert(name.to_owned(), size.parse().ok()?);
+                }
                 _ => {}
             }
         }
@@ -130,6 +155,9 @@ impl LogDescription {
 impl fmt::Display for LogDescription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "origin {}\nvkey {}", self.origin, self.vkey)?;
+        for (log, size) in &self.follows {
+            writeln!(f, "follows {log} {size}")?;
+        }
         let mut parts = self.parts.iter();
         parts.try_for_each(|part| writeln!(f, "part {} {}", part.log, part.first))
     }

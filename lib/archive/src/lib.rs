@@ -21,6 +21,7 @@ mod verified;
 
 use std::sync::Arc;
 
+pub use mintmark_cloud::aws::s3::S3Encryption;
 pub use mintmark_proto::mintmark::state::v1::ArchivePart;
 use mintmark_runtime::Host;
 
@@ -44,11 +45,13 @@ pub enum ArchiveError {
 }
 
 impl ArchiveError {
-    /// Returns the path of the missing or altered object.
+    /// Returns the path of the missing, altered or unreadable object.
     #[must_use]
     pub fn damaged_path(&self) -> Option<&str> {
         match self {
-            Self::Missing { path } | Self::Altered { path } => Some(path),
+            Self::Missing { path }
+            | Self::Altered { path }
+            | Self::Store(ObjectError::Unreadable { path, .. }) => Some(path),
             Self::Store(_) | Self::NoLog(_) => None,
         }
     }

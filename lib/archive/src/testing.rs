@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use mintmark_tlog::Hash;
 use mintmark_tlog::tile::{TileLevel, encode_bundle, encode_hashes, tiles_added};
 use mintmark_tlog::tree::Frontier;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
 
 use crate::layout::{ERASED_SUFFIX, join};
 use crate::{Created, ObjectError, ObjectStore};
@@ -25,6 +27,9 @@ pub struct MemoryStore(Arc<Mutex<Contents>>);
 #[derive(Debug, Default)]
 struct Contents {
     objects: BTreeMap<String, Bytes>,
+    written_at: BTreeMap<String, Instant>,
+    frozen: BTreeSet<String>,
+    refuses_deletion: bool,
     requests: u64,
     bytes_read: u64,
     /// The number of requests after which the store is down.
@@ -56,6 +61,25 @@ impl MemoryStore {
     /// Acknowledges writes without storing them.
     pub fn set_loses_writes(&self, loses_writes: bool) {
         self.0.lock().loses_writes = loses_writes;
+    }
+
+    pub fn refuse_deletion(&self) {
+        self.0.lock().refuses_deletion = true;
+    }
+
+    /// Moves an object to cold storage, until it is replaced.
+    pub fn freeze(&self, path: &str) {
+        self.0.lock().frozen.insert(path.to_owned());
+    }
+
+    /// Applies a lifecycle rule that deletes every object by age.
+    pub fn expire(&self, age: Duration) {
+        let Contents {
+            objects,
+            written_at,
+            ..
+        } = &mut *self.0.lock();
+        objects.retain(|path, _| written_at.get(path).is_none_or(|at| at.elapsed() < age));
     }
 
     pub fn put(&self, path: &str, content: impl Into<Bytes>) {
@@ -156,6 +180,8 @@ impl Contents {
             return Err(ObjectError::Refused("the store is write-once".to_owned()));
         }
         if !self.loses_writes {
+            self.frozen.remove(path);
+            self.written_at.insert(path.to_owned(), Instant::now());
             self.objects.insert(path.to_owned(), content);
         }
         Ok(())
@@ -166,6 +192,12 @@ impl Contents {
 impl ObjectStore for MemoryStore {
     async fn get(&self, path: &str) -> Result<Option<Bytes>, ObjectError> {
         let mut contents = self.request()?;
+        if contents.frozen.contains(path) {
+            return Err(ObjectError::Unreadable {
+                path: path.to_owned(),
+                message: format!("{path} is in cold storage"),
+            });
+        }
         let content = contents.objects.get(path).cloned();
         contents.bytes_read += content.as_ref().map_or(0, Bytes::len) as u64;
         Ok(content)
@@ -183,11 +215,29 @@ impl ObjectStore for MemoryStore {
         self.request()?.write(path, content)
     }
 
-    async fn list(&self, directory: &str, limit: usize) -> Result<Vec<String>, ObjectError> {
+    async fn delete(&self, path: &str) -> Result<(), ObjectError> {
+        let mut contents = self.request()?;
+        if contents.is_write_once || contents.refuses_deletion {
+            return Err(ObjectError::Refused(
+                "the store refuses deletions".to_owned(),
+            ));
+        }
+        contents.frozen.remove(path);
+        contents.objects.remove(path);
+        Ok(())
+    }
+
+    async fn list_after(
+        &self,
+        directory: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<String>, ObjectError> {
         let (contents, prefix) = (self.request()?, join(directory, ""));
         let paths = contents.objects.keys();
         let names: BTreeSet<_> = paths
             .filter_map(|path| path.strip_prefix(&prefix)?.split('/').next())
+            .filter(|name| *name > after)
             .collect();
         Ok(names.into_iter().take(limit).map(str::to_owned).collect())
     }

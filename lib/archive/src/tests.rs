@@ -25,6 +25,7 @@ fn leaves(count: u64) -> Vec<Bytes> {
 
 fn describe(parts: &[(&str, u64)]) -> LogDescription {
     LogDescription {
+        follows: [("1-a".to_owned(), 7)].into(),
         origin: format!("example.org/audit/{}", parts.last().unwrap().0),
         vkey: "key".to_owned(),
         parts: parts
@@ -63,6 +64,11 @@ async fn assert_conforms(store: &dyn ObjectStore) {
     for content in ["old", "new"] {
         store.replace("1/c", content.into()).await.unwrap();
         assert_eq!(store.get("1/c").await, Ok(Some(content.into())));
+    }
+    store.create("1/d/e/f", "one".into()).await.unwrap();
+    assert_eq!(store.list_after("1", "c", 1).await.unwrap(), ["d"]);
+    for _ in 0..2 {
+        store.delete("1/d/e/f").await.unwrap();
     }
     assert_eq!(store.list("", 9).await.unwrap(), ["1"]);
     assert_eq!(store.list("1", 9).await.unwrap(), ["a", "c"]);

@@ -9,12 +9,13 @@ const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// The retention value for events that are never erased.
 pub const RETENTION_FOREVER: &str = "forever";
 const KEEP_LOCAL_KEY: &str = "audit.keep_local";
+const KEEP_ARCHIVE_KEY: &str = "audit.keep_archive";
 const DROP_UNARCHIVED_KEY: &str = "audit.drop_unarchived";
 
 /// Lists all settings as keys and values in configuration file syntax. The audit settings have no equivalent in the
 /// file.
 #[must_use]
-pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 19] {
+pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 21] {
     let provider = settings.provider.clone().unwrap_or_default();
     let duration = |seconds| DurationText(Duration::from_secs(seconds)).to_string();
     let kept = |seconds: u64| match seconds {
@@ -54,6 +55,8 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 19] {
         ("audit.keep_changes", kept(settings.keep_changes_seconds)),
         (KEEP_LOCAL_KEY, kept(settings.keep_local_seconds)),
         (DROP_UNARCHIVED_KEY, settings.drop_unarchived.to_string()),
+        (KEEP_ARCHIVE_KEY, kept(settings.keep_archive_seconds)),
+        ("audit.archive_writer", settings.archive_writer.clone()),
         ("oidc.issuer", provider.issuer),
         ("oidc.client_id", provider.client_id),
         ("oidc.groups_claim", provider.groups_claim),
@@ -68,12 +71,12 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 19] {
     ]
 }
 
-/// Lists the settings for audit events and approvers. Settings added in format 8 are empty while they have their
+/// Lists the settings for audit events and approvers. Settings added since format 8 are empty while they have their
 /// defaults, because earlier releases must compute the same events and sign the same text.
 #[must_use]
-pub fn recorded_key_values(settings: &Settings) -> [(&'static str, String); 19] {
+pub fn recorded_key_values(settings: &Settings) -> [(&'static str, String); 21] {
     to_key_values(settings).map(|(key, value)| match (key, value.as_str()) {
-        (KEEP_LOCAL_KEY, RETENTION_FOREVER) | (DROP_UNARCHIVED_KEY, "false") => {
+        (KEEP_LOCAL_KEY | KEEP_ARCHIVE_KEY, RETENTION_FOREVER) | (DROP_UNARCHIVED_KEY, "false") => {
             (key, String::new())
         }
         _ => (key, value),

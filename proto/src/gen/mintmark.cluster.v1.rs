@@ -628,6 +628,23 @@ pub struct AuditArchiveHealth {
     pub keep_local_seconds: u64,
     #[prost(bool, tag = "12")]
     pub drop_unarchived: bool,
+    /// the paths of damaged objects whose loss was accepted
+    #[prost(string, repeated, tag = "13")]
+    pub lost: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// why the leader cannot delete expired objects
+    #[prost(string, tag = "14")]
+    pub deletion_problem: ::prost::alloc::string::String,
+    /// this cluster's log, if it is not archived because another cluster uses the archive
+    #[prost(string, tag = "15")]
+    pub withheld_log: ::prost::alloc::string::String,
+    /// the most recently active log that a restored copy of this cluster has added
+    #[prost(string, tag = "16")]
+    pub foreign_log: ::prost::alloc::string::String,
+    #[prost(int64, tag = "17")]
+    pub foreign_log_until_ms: i64,
+    /// the archive is a directory on the file system of the leader's data directory
+    #[prost(bool, tag = "18")]
+    pub is_on_data_volume: bool,
 }
 /// An operation that keeps failing on a server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -698,6 +715,11 @@ pub struct ChangeSettingsRequest {
     pub keep_local_seconds: ::core::option::Option<u64>,
     #[prost(bool, optional, tag = "94")]
     pub drop_unarchived: ::core::option::Option<bool>,
+    /// as in Settings, as is the next field. Requires format 9
+    #[prost(uint64, optional, tag = "95")]
+    pub keep_archive_seconds: ::core::option::Option<u64>,
+    #[prost(string, optional, tag = "96")]
+    pub archive_writer: ::core::option::Option<::prost::alloc::string::String>,
     /// The OpenID Connect provider for operator sign-in.
     ///
     /// empty: no provider

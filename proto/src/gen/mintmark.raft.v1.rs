@@ -1192,6 +1192,9 @@ pub struct RecordAuditArchive {
     pub erased_end: u64,
     #[prost(int64, tag = "6")]
     pub svid_ttl_max_ms: i64,
+    /// since format 9: drops the events before this index; all other fields except `log` are ignored
+    #[prost(uint64, tag = "7")]
+    pub expired: u64,
 }
 /// Lets every server delete its copy of the audit events below `size`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -513,6 +513,12 @@ pub struct Settings {
     /// older events are deleted even if no archive has them
     #[prost(bool, tag = "94")]
     pub drop_unarchived: bool,
+    /// How long the archive keeps audit events. 0 means forever. Since format 9, as is the next field.
+    #[prost(uint64, tag = "95")]
+    pub keep_archive_seconds: u64,
+    /// the log that may be archived although an earlier log has continued
+    #[prost(string, tag = "96")]
+    pub archive_writer: ::prost::alloc::string::String,
     /// since format 4; absent: browser sign-in is disabled
     #[prost(message, optional, tag = "80")]
     pub provider: ::core::option::Option<Provider>,

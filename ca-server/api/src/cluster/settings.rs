@@ -39,6 +39,8 @@ pub struct SettingsUpdate {
     /// 0 means forever.
     keep_local_seconds: Option<u64>,
     drop_unarchived: Option<bool>,
+    keep_archive_seconds: Option<u64>,
+    archive_writer: Option<String>,
     provider: ProviderUpdate,
 }
 
@@ -134,6 +136,8 @@ impl TryFrom<&ChangeSettingsRequest> for SettingsUpdate {
             },
             keep_local_seconds: wire.keep_local_seconds,
             drop_unarchived: wire.drop_unarchived,
+            keep_archive_seconds: wire.keep_archive_seconds,
+            archive_writer: wire.archive_writer.clone(),
             provider: ProviderUpdate::read(wire)?,
         })
     }
@@ -200,6 +204,14 @@ impl SettingsUpdate {
                 .keep_local_seconds
                 .unwrap_or(settings.keep_local_seconds),
             drop_unarchived: self.drop_unarchived.unwrap_or(settings.drop_unarchived),
+            keep_archive_seconds: self
+                .keep_archive_seconds
+                .unwrap_or(settings.keep_archive_seconds),
+            archive_writer: self
+                .archive_writer
+                .as_ref()
+                .unwrap_or(&settings.archive_writer)
+                .clone(),
             provider: self.provider.applied_to(settings.provider.as_ref()),
             jwt_key: jwt_key.into(),
             jwt_key_life_seconds: self.jwt_key_life(jwt_key, settings),

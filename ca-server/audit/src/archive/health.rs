@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::AuditArchiveHealth;
+use mintmark_runtime::Host;
 use mintmark_state::State;
 
 use super::Archive;
@@ -18,6 +19,22 @@ impl Archive {
             .settings()
             .is_some_and(|settings| settings.keep_local_seconds != 0);
         self.store.is_some() || has_window || !storage.parts.is_empty() || storage.released > 0
+    }
+
+    /// Detects a mistyped path or a missing mount, with which the server creates the archive on its own disk.
+    pub(super) async fn check_volume(&self, host: &Host) {
+        let Some(directories) = self.directories.clone() else {
+            return;
+        };
+        let (disk, status) = (host.disk.clone(), self.status.clone());
+        let check = host.disk.run_blocking(Box::new(move || {
+            let [archive, data] = directories
+                .each_ref()
+                .map(|path| path.ancestors().find(|one| disk.is_volume_root(one)));
+            status.lock().leader.is_on_data_volume = archive == data;
+        }));
+        // The mount may hang.
+        let _ = tokio::time::timeout(self.interval, check).await;
     }
 
     pub(super) fn set_problem(&self, problem: Option<String>, now: Timestamp) {
@@ -49,6 +66,9 @@ impl AuditLog {
                 };
             }
             let (problem, since) = status.problem.clone().unzip();
+            let leader = status.leader.clone();
+            let (foreign_log_until_ms, foreign_log) = leader.foreign_log.unwrap_or_default();
+            let lost = storage.damaged.iter().filter(|object| object.accepted);
             Some(AuditArchiveHealth {
                 url: self.archive.url.to_string(),
                 archived: storage.archived,
@@ -62,6 +82,12 @@ impl AuditLog {
                 release_blocked_by: status.release_blocked_by.clone(),
                 keep_local_seconds: settings.keep_local_seconds,
                 drop_unarchived: settings.drop_unarchived,
+                lost: lost.map(|object| object.path.clone()).collect(),
+                deletion_problem: leader.deletion_problem,
+                withheld_log: leader.withheld_log,
+                foreign_log,
+                foreign_log_until_ms,
+                is_on_data_volume: leader.is_on_data_volume,
             })
         })
     }

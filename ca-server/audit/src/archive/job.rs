@@ -1,7 +1,8 @@
 //! The job that runs on every server. The leader archives and releases, and followers check that they can read.
 //!
 //! While the log is idle, archived and undamaged, and no release is due, the job sends no request to the store.
-//! Only a leader with a window then keeps a timer, because events age without any change to the state.
+//! Only a leader with a window then keeps a timer, because events age without any change to the state. With
+//! a retention period, it also visits the store once per step of the expiry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +14,10 @@ use mintmark_runtime::Host;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_state::keeps_for_a_time;
 
+use super::LeaderFindings;
+use super::deletion::Deletion;
+use super::expiry::ExpirySchedule;
+use super::other_logs::OtherLogs;
 use super::progress::UploadProgress;
 use super::release::{ReleasePlan, STEPS_PER_WINDOW};
 use super::round::{Round, RoundError};
@@ -28,6 +33,9 @@ pub(super) struct ArchiveJob {
     consensus: Consensus,
     audit: AuditLog,
     progress: Option<UploadProgress>,
+    other_logs: OtherLogs,
+    expiry: ExpirySchedule,
+    deletion: Deletion,
     /// The archived size at this follower's last successful probe.
     probed: Option<u64>,
     /// The first event that this server cannot read from the archive. The leader treats it like a sink's position.
@@ -45,6 +53,9 @@ impl ArchiveJob {
             consensus,
             audit: audit.clone(),
             progress: None,
+            other_logs: OtherLogs::default(),
+            expiry: ExpirySchedule::default(),
+            deletion: Deletion::default(),
             probed: None,
             first_needed,
         }
@@ -116,8 +127,16 @@ impl ArchiveJob {
             }
             return Ok(false);
         };
-        self.progress
-            .take_if(|progress| !progress.applies_to(&round));
+        if self
+            .progress
+            .take_if(|progress| !progress.applies_to(&round))
+            .is_some()
+        {
+            self.deletion = Deletion::default();
+        }
+        if round.leader_term.is_none() {
+            self.audit.archive.status.lock().leader = LeaderFindings::default();
+        }
         if let Err(error) = Box::pin(round.discard_damaged_index()).await {
             tracing::debug!(%error, "failed to check the archive's search index");
         }
@@ -207,8 +226,11 @@ impl ArchiveJob {
         round: &mut Round,
         plan: Option<&mut ReleasePlan>,
     ) -> Result<bool, RoundError> {
+        let is_expiry_due = self.expiry.is_due(round);
         let is_idle = !self.take_doubt()
             && round.unindexed_segment().is_none()
+            && !is_expiry_due
+            && !self.deletion.is_unfinished
             && plan
                 .as_ref()
                 .is_none_or(|plan| plan.blocked_by(round).is_some())
@@ -229,20 +251,37 @@ impl ArchiveJob {
             return Err(RoundError::Interrupted("the state is outdated".to_owned()));
         }
         round.check_archiving_is_allowed()?;
-        let mut is_changed = round.claim().await?;
+        let follows = self.other_logs.check(round, is_expiry_due).await?;
+        let mut is_changed = round.claim(follows).await?;
         if let Some(progress) = &self.progress {
             is_changed |= !progress.matches_store(round).await?;
         }
         let progress = match self.progress.take().filter(|_| !is_changed) {
             Some(progress) => progress,
-            None => UploadProgress::resume(round).await?,
+            None => {
+                self.audit.archive.check_volume(&self.host).await;
+                UploadProgress::resume(round).await?
+            }
         };
         let progress = self.progress.insert(progress);
+        // Expiry comes first, so that objects that a lifecycle rule has deleted are not recorded as damage.
+        let expired = if is_expiry_due {
+            round.expire_events().await
+        } else {
+            Ok(())
+        };
         let mut has_backlog = progress.advance(round).await?;
+        if is_expiry_due && expired.is_ok() {
+            self.expiry.record_step();
+            self.deletion.schedule(round);
+            round.renew_current_objects(progress.signed).await?;
+        }
+        let released = round.storage.released;
         if let Some(plan) = plan {
             has_backlog |= round.release_archived(plan, progress.signed).await?;
         }
         has_backlog |= round.extend_index().await;
-        Ok(has_backlog)
+        self.deletion.run(round, released, progress.signed).await;
+        expired.map(|()| has_backlog || self.deletion.is_unfinished)
     }
 }

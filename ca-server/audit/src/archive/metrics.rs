@@ -89,7 +89,16 @@ impl ObjectStore for CountingStore {
         self.counted().replace(path, content).await
     }
 
-    async fn list(&self, directory: &str, limit: usize) -> Result<Vec<String>, ObjectError> {
-        self.counted().list(directory, limit).await
+    async fn delete(&self, path: &str) -> Result<(), ObjectError> {
+        self.counted().delete(path).await
+    }
+
+    async fn list_after(
+        &self,
+        directory: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<String>, ObjectError> {
+        self.counted().list_after(directory, after, limit).await
     }
 }

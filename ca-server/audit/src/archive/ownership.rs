@@ -1,9 +1,13 @@
 //! Checks that the store contains this cluster's archive before anything is written to it or concluded from it.
 //!
 //! An unmounted volume and a mistyped URL look like an empty archive. Once events are archived, an empty store is
-//! therefore an outage, however long it lasts. Only the operator can abandon an archive.
+//! therefore an outage, unless all of those events have expired. Only the operator can abandon an archive. A lifecycle
+//! rule also deletes or freezes the markers, so the log's checkpoints identify the archive as well.
+
+use std::collections::BTreeMap;
 
 use mintmark_archive::layout::{CLUSTER, DESCRIPTION, LogDescription, join};
+use mintmark_archive::{ArchivedLog, ObjectError};
 use mintmark_proto::mintmark::raft::v1::RecordAuditArchive;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_state::{FORMAT_AUDIT_ARCHIVE, State, keeps_for_a_time};
@@ -14,12 +18,14 @@ use super::round::{Round, RoundError};
 impl Round {
     /// Fails if the cluster cannot record an archive.
     pub(super) fn check_archiving_is_allowed(&self) -> Result<(), RoundError> {
-        let problem = if self.consensus.read(State::format_version) < FORMAT_AUDIT_ARCHIVE {
+        let problem = if self.audit.archive.is_read_only {
+            "`audit.archive.read_only` is set, so nothing is archived; remove it unless this is a restore drill"
+        } else if self.consensus.read(State::format_version) < FORMAT_AUDIT_ARCHIVE {
             "archiving starts when the cluster's upgrade to this release is complete; run `mintmark cluster finish-upgrade`"
         } else if keeps_for_a_time(&self.settings) {
             "archiving cannot start while a retention period is set, because archived events cannot be erased; run \
              `mintmark cluster settings --audit-keep-issuances forever --audit-keep-denials forever \
-             --audit-keep-changes forever`"
+             --audit-keep-changes forever`, and use --audit-keep-archive instead"
         } else {
             return Ok(());
         };
@@ -27,10 +33,10 @@ impl Round {
     }
 
     /// Marks the store as this cluster's and this epoch's. Returns true if the log's directory is new.
-    pub(super) async fn claim(&self) -> Result<bool, RoundError> {
+    pub(super) async fn claim(&self, follows: &BTreeMap<String, u64>) -> Result<bool, RoundError> {
         let store = self.store()?;
         if !self.has_marker().await? {
-            if self.is_archive_gone().await? {
+            if self.expects_objects() && !self.has_recorded_log().await? {
                 return Err(
                     self.no_archive("if the archive has moved, copy all of its objects there")
                 );
@@ -44,8 +50,12 @@ impl Round {
             origin: self.key.name().to_owned(),
             vkey: self.key.to_string(),
             parts: self.parts.clone(),
+            follows: follows.clone(),
         };
-        let mut content = store.get(&path).await?;
+        let mut content = match store.get(&path).await {
+            Err(ObjectError::Unreadable { .. }) => return Ok(false),
+            content => content?,
+        };
         let is_new = content.is_none();
         if is_new {
             store.create(&path, own.to_string().into()).await?;
@@ -57,10 +67,10 @@ impl Round {
         }
     }
 
-    /// Fails unless the store has this cluster's marker. A volume can be unmounted at any time, so this follows the
+    /// Fails unless the store is this cluster's archive. A volume can be unmounted at any time, so this follows the
     /// reads on which a decision is based.
     pub(super) async fn confirm_ownership(&self) -> Result<(), RoundError> {
-        if self.has_marker().await? {
+        if self.has_marker().await? || self.has_recorded_log().await? {
             return Ok(());
         }
         Err(self.no_archive("all servers must use the same bucket or shared directory"))
@@ -71,7 +81,7 @@ impl Round {
     }
 
     async fn has_marker(&self) -> Result<bool, RoundError> {
-        match self.store()?.get(CLUSTER).await? {
+        match self.store()?.get_if_readable(CLUSTER).await? {
             Some(content) if content != self.marker() => {
                 Err(self.foreign_object(CLUSTER, "cluster"))
             }
@@ -79,16 +89,24 @@ impl Round {
         }
     }
 
-    /// Distinguishes the loss of a whole archive from a new one, and from the loss of only the marker.
-    async fn is_archive_gone(&self) -> Result<bool, RoundError> {
-        match self.storage.parts.last() {
-            Some(part) if self.storage.archived > self.storage.dropped => Ok(self
-                .store()?
-                .get(&join(&part.log, DESCRIPTION))
+    fn expects_objects(&self) -> bool {
+        self.storage.archived > self.storage.dropped
+            && self
+                .expiry_cutoff_ms()
+                .is_none_or(|cutoff| cutoff <= self.storage.archived_at_ms)
+    }
+
+    async fn has_recorded_log(&self) -> Result<bool, RoundError> {
+        let (store, Some(part)) = (self.store()?, self.storage.parts.last()) else {
+            return Ok(false);
+        };
+        Ok(store
+            .get_if_readable(&join(&part.log, DESCRIPTION))
+            .await?
+            .is_some()
+            || !ArchivedLog::checkpoint_sizes(&*store, &part.log)
                 .await?
-                .is_none()),
-            _ => Ok(false),
-        }
+                .is_empty())
     }
 
     /// Returns true if the operator has removed the archive from every server, and allows drops without a window.

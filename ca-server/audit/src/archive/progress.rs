@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use mintmark_archive::ArchivedLog;
-use mintmark_archive::layout::{CHECKPOINT, checkpoint_path};
+use mintmark_archive::layout::checkpoint_path;
 use mintmark_proto::mintmark::state::v1::Checkpoint;
 use mintmark_tlog::checked_tiles::edge_tiles;
 use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel};
@@ -33,11 +33,19 @@ pub(super) struct UploadProgress {
 impl UploadProgress {
     /// Resumes at the archive's newest checkpoint, or at the recorded size if that is lower.
     pub(super) async fn resume(round: &Round) -> Result<Self, RoundError> {
-        let log = ArchivedLog::open(round.store()?, Some(&round.log)).await?;
-        let newest = log
-            .read(CHECKPOINT)
+        let store = round.store()?;
+        let mut newest = None;
+        if let Some(&size) = ArchivedLog::checkpoint_sizes(&*store, &round.log)
             .await?
-            .and_then(|note| round.open_checkpoint(&note));
+            .first()
+        {
+            let note = store
+                .get_if_readable(&checkpoint_path(&round.log, size))
+                .await?;
+            newest = note
+                .and_then(|note| round.open_checkpoint(&note))
+                .filter(|newest| newest.size == size);
+        }
         if let Some(newest) = newest
             .as_ref()
             .filter(|newest| newest.size >= round.storage.released)
@@ -76,7 +84,7 @@ impl UploadProgress {
         }
         let note = round
             .store()?
-            .get(&checkpoint_path(&round.log, self.signed))
+            .get_if_readable(&checkpoint_path(&round.log, self.signed))
             .await?;
         Ok(note.is_some_and(|note| round.open_checkpoint(&note).is_some()))
     }
@@ -97,18 +105,27 @@ impl UploadProgress {
         let mut suspects = round.audit.reported_damage(&round.consensus);
         suspects.extend(round.recorded_damage());
         let mut tiles = full_tiles(start, end);
-        tiles.extend(round.tiles_at(&suspects, round.storage.archived));
-        tiles.extend(round.sample_tiles());
         if signed >= round.storage.released {
             tiles.extend(partial_tiles(signed));
         }
-        let damaged = round.sync_tiles(&round.released, tiles).await?;
+        let mut damaged = round.sync_tiles(&round.released, tiles).await?;
         if let Some(checkpoint) = &checkpoint {
             round.store_checkpoint(checkpoint).await?;
             (self.signed, self.awaits_witnesses_since) = (signed, None);
         }
+        // Older objects come last, so that no failure to read one holds back new events.
+        let mut older = round.tiles_at(&suspects, round.storage.archived);
+        older.extend(round.sample_tiles());
+        let rechecked = round.sync_tiles(&round.released, older).await;
+        damaged.extend(
+            rechecked
+                .as_ref()
+                .cloned()
+                .unwrap_or_else(|_| round.recorded_damage()),
+        );
         round.record(end, damaged).await?;
         self.next = end;
+        rechecked?;
         round
             .audit
             .archive
@@ -144,7 +161,7 @@ impl UploadProgress {
 }
 
 /// Returns the partial tiles and the partial bundle that a checkpoint needs.
-fn partial_tiles(size: u64) -> Vec<TileId> {
+pub(super) fn partial_tiles(size: u64) -> Vec<TileId> {
     let mut tiles: Vec<_> = edge_tiles(size).collect();
     let leaves = tiles
         .first()

@@ -3,12 +3,13 @@
 //! An object is repaired if its events are still local and the store allows it. Other damage blocks releases until the
 //! object is restored, or the operator accepts the loss with `drop_unarchived`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use mintmark_archive::layout::{tile_at, tile_end, tile_path};
-use mintmark_archive::{ArchiveError, VerifiedTiles};
+use mintmark_archive::{ArchiveError, ObjectError, VerifiedTiles};
 use mintmark_identity::entropy::draw_u64;
 use mintmark_proto::mintmark::raft::v1::RecordAuditArchive;
 use mintmark_proto::mintmark::raft::v1::command::Body;
@@ -22,6 +23,11 @@ const CONCURRENT_TILES: usize = 8;
 const SAMPLED_BUNDLES: usize = 4;
 
 impl Round {
+    pub(super) fn reader(&self, prefix: &TreePrefix) -> Result<VerifiedTiles, RoundError> {
+        let reader = VerifiedTiles::new(self.store()?, self.parts.clone(), prefix.checked_tiles());
+        Ok(reader.erased_only_before(self.storage.erased_end))
+    }
+
     /// Verifies the tiles that `prefix` covers, as a reader would, and stores the others from the local log. Returns
     /// the paths of the damaged objects.
     pub(super) async fn sync_tiles(
@@ -29,8 +35,7 @@ impl Round {
         prefix: &TreePrefix,
         mut tiles: Vec<TileId>,
     ) -> Result<BTreeSet<String>, RoundError> {
-        let reader = VerifiedTiles::new(self.store()?, self.parts.clone(), prefix.checked_tiles());
-        let reader = reader.erased_only_before(self.storage.erased_end);
+        let reader = self.reader(prefix)?;
         tiles.sort_unstable();
         tiles.dedup();
         let (mut running, mut damaged) = (FuturesUnordered::new(), BTreeSet::new());
@@ -57,8 +62,14 @@ impl Round {
         }
         match reader.check(tile).await {
             Ok(()) => Ok(None),
-            Err(ArchiveError::Missing { path } | ArchiveError::Altered { path }) => Ok(Some(path)),
-            Err(error) => Err(error.into()),
+            // `record` fails if the store refuses all reads.
+            Err(ArchiveError::Store(ObjectError::Refused(_))) => {
+                Ok(Some(tile_path(&self.parts, tile)))
+            }
+            Err(error) => error
+                .damaged_path()
+                .map(|path| Some(path.to_owned()))
+                .ok_or_else(|| error.into()),
         }
     }
 
@@ -73,12 +84,23 @@ impl Round {
 
     /// Returns random archived tiles, and the last released ones, which an outdated copy of the archive would lack.
     pub(super) fn sample_tiles(&self) -> Vec<TileId> {
-        let (dropped, released) = (self.storage.dropped, self.storage.released);
-        let mut tiles = full_tiles(released.saturating_sub(1).max(dropped), released);
-        let events = round_down_to_tile(self.storage.archived).saturating_sub(dropped);
+        let (mut first, released) = (self.storage.dropped, self.storage.released);
+        // Older losses no longer fit in the list, so each sample would report them as new.
+        if self.storage.damaged.len() >= DAMAGED_OBJECTS_MAX {
+            first = self
+                .storage
+                .damaged
+                .iter()
+                .filter_map(|object| tile_at(&object.path))
+                .map(tile_end)
+                .fold(first, u64::max)
+                .min(released);
+        }
+        let mut tiles = full_tiles(released.saturating_sub(1).max(first), released);
+        let events = round_down_to_tile(self.storage.archived).saturating_sub(first);
         for _ in 0..SAMPLED_BUNDLES {
             if let Some(offset) = draw_u64(&*self.host.entropy).checked_rem(events) {
-                tiles.extend(full_tiles(dropped + offset, dropped + offset + TILE_WIDTH));
+                tiles.extend(full_tiles(first + offset, first + offset + TILE_WIDTH));
             }
         }
         tiles
@@ -106,10 +128,13 @@ impl Round {
         damaged: BTreeSet<String>,
     ) -> Result<(), RoundError> {
         // If the list overflows, accepted losses must not displace new damage.
-        let (accepted, mut damaged): (Vec<_>, Vec<_>) = damaged
-            .into_iter()
-            .partition(|path| self.is_accepted_loss(path));
-        damaged.extend(accepted);
+        let mut damaged = Vec::from_iter(damaged);
+        damaged.sort_by_key(|path| {
+            (
+                self.is_accepted_loss(path),
+                Reverse(tile_at(path).map(tile_end)),
+            )
+        });
         damaged.truncate(DAMAGED_OBJECTS_MAX);
         let uploaded = self.uploaded.lock().clone();
         let is_same_damage =
@@ -150,7 +175,7 @@ impl Round {
         // The last one is a hash tile, which is small and has only one possible path.
         if let Some(tile) = full_tiles(end.saturating_sub(1).max(self.storage.dropped), end).pop() {
             let path = tile_path(&self.parts, tile);
-            if self.store()?.get(&path).await?.is_none() {
+            if self.store()?.get_if_readable(&path).await?.is_none() {
                 damaged.insert(path);
             }
         }

@@ -1,6 +1,8 @@
 //! The job against a faulty store.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod drills;
+mod expiry;
 mod indexing;
 mod site;
 
@@ -11,12 +13,10 @@ use std::time::Duration;
 use mintmark_archive::ArchiveError;
 use mintmark_archive::layout::checkpoint_path;
 use mintmark_archive::testing::MemoryStore;
-use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_runtime::testing::sample_or_exhaustive;
 use mintmark_state::erased::erase_leaf_content;
-use mintmark_state::testing::{LOG_ORIGIN, next_epoch};
+use mintmark_state::testing::LOG_ORIGIN;
 use mintmark_tlog::Checkpoint;
-use mintmark_tlog::note::NoteSigner;
 
 use self::site::Site;
 
@@ -158,6 +158,21 @@ async fn a_lost_object_blocks_release_until_the_operator_accepts_the_loss() {
         (health.released, health.dropped, health.damaged.len()),
         (768, 0, 0)
     );
+    assert_eq!(health.lost, [BUNDLE]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn checkpoints_continue_when_every_object_is_cold() {
+    let mut site = Site::released().await;
+    let store = site.store.clone();
+    store.paths().iter().for_each(|path| store.freeze(path));
+    site.restart_job(Some(&store));
+    site.fill_tile().await;
+    let health = site.run(3).await;
+    assert_eq!((health.archived, &*health.problem), (health.size, ""));
+    assert!(health.damaged.contains(&BUNDLE.to_owned()));
+    site.set(|settings| settings.drop_unarchived = true).await;
+    assert_eq!(site.run(1).await.released, 512);
 }
 
 #[tokio::test(start_paused = true)]
@@ -254,9 +269,8 @@ async fn the_archive_of_another_cluster_log_or_history_is_left_alone() {
 async fn a_new_epoch_continues_in_its_own_directory() {
     let mut site = Site::released().await;
     let (store, before) = (site.store.clone(), site.store.paths());
-    let epoch = site.server.consensus.read(next_epoch);
-    site.signer = NoteSigner::from_seed(&epoch.log_key.as_ref().unwrap().origin, &[8; 32]).unwrap();
-    site.propose(Body::BeginEpoch(epoch)).await;
+    site.restore().await;
+    site.run(2).await;
     site.fill_tile().await;
     let health = site.assert_settles(&store).await;
     assert_eq!((health.dropped, health.released), (0, 512));

@@ -78,7 +78,12 @@ impl Round {
         is_valid: &(dyn Fn(&[u8]) -> bool + Sync),
     ) -> Result<bool, RoundError> {
         let store = self.store()?;
-        match store.get(path).await? {
+        let found = match store.get(path).await {
+            // A replacement gets the default storage class and the current key.
+            Err(ObjectError::Unreadable { .. }) => Some(Bytes::new()),
+            found => found?,
+        };
+        match found {
             Some(found) if is_valid(&found) => return Ok(true),
             Some(_) => {
                 match store.replace(path, content).await {

@@ -2,20 +2,24 @@
 //!
 //! The restored state's own log is verified with the state's log key, and must extend one of its roots. Logs that
 //! earlier restores started are verified only with the keys that the archive claims, so they can add denials, but never
-//! cancel one. A missing, altered or erased event is an error.
+//! cancel one. A missing, altered or erased event is an error. So is a log that ran beside another one, as a drill's
+//! does, until the operator includes or excludes it.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt as _, stream};
-use mintmark_archive::layout::{CHECKPOINT, DESCRIPTION, log_name};
+use mintmark_archive::layout::{
+    CHECKPOINT, DESCRIPTION, LOGS_MAX, checkpoint_path, log_epoch, log_name,
+};
 use mintmark_archive::{ArchiveError, ArchivedLog, ObjectError, ObjectStore, VerifiedTiles};
 use mintmark_events::document::decode_leaf_at;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::state::v1::Snapshot;
-use mintmark_state::State;
+use mintmark_state::{DECISION_ACCEPTED, State};
 use mintmark_tlog::Checkpoint;
 use mintmark_tlog::checked_tiles::edge_tiles;
 use mintmark_tlog::note::NoteVerifier;
@@ -27,7 +31,6 @@ use thiserror::Error;
 use super::log_copy::{LogCopyError, LogCopyReader, LostPeriod};
 
 const CONCURRENT_READS: usize = 16;
-const LOGS_MAX: usize = 1000;
 
 /// An error reading the lost period from an archive.
 #[derive(Debug, Error)]
@@ -46,6 +49,10 @@ pub enum ReadArchiveError {
     Undecodable(u64),
     #[error("cannot read the log {log}, which an earlier restore started")]
     LaterLog { log: String, source: Box<Self> },
+    #[error(
+        "the log {other} continued after a restore had started the log {log}, which may therefore be from a drill"
+    )]
+    ConcurrentLog { log: String, other: String },
 }
 
 impl From<ObjectError> for ReadArchiveError {
@@ -56,9 +63,13 @@ impl From<ObjectError> for ReadArchiveError {
 
 type Result<T> = std::result::Result<T, ReadArchiveError>;
 
-/// The events of one archived log, up to its newest checkpoint.
+/// The events of one archived log, up to its newest complete checkpoint.
 #[derive(Debug)]
-pub struct ArchivedEvents(VerifiedTiles);
+pub struct ArchivedEvents {
+    tiles: VerifiedTiles,
+    /// Explains why newer checkpoints were skipped.
+    pub warning: Option<String>,
+}
 
 impl ArchivedEvents {
     /// Opens the log that has this verifier key. The store's root is the archive or the log's directory.
@@ -70,30 +81,69 @@ impl ArchivedEvents {
         vkey: &'a str,
     ) -> LocalBoxFuture<'a, Result<Self>> {
         Box::pin(async move {
-            let is_archive = store.get(DESCRIPTION).await?.is_none();
+            let is_archive = store.get_if_readable(DESCRIPTION).await?.is_none()
+                && ArchivedLog::checkpoint_sizes(&**store, "")
+                    .await?
+                    .is_empty();
             let directory = is_archive.then_some(name_in(vkey));
             Self::verify(
                 &ArchivedLog::open(Arc::clone(store), directory).await?,
-                vkey,
+                Some(vkey),
             )
             .await
         })
     }
 
-    async fn verify(log: &ArchivedLog, vkey: &str) -> Result<Self> {
-        let name = || name_in(vkey).to_owned();
-        let note = log.read(CHECKPOINT).await?;
+    /// Replication copies objects in any order, so a replica can have a checkpoint before its partial tiles.
+    async fn verify(log: &ArchivedLog, vkey: Option<&str>) -> Result<Self> {
+        let path = match Self::at_checkpoint(log, CHECKPOINT, vkey).await {
+            Err(ReadArchiveError::Archive(ArchiveError::Missing { path })) => path,
+            result => return result,
+        };
+        let sizes = ArchivedLog::checkpoint_sizes(&*log.store(), log.directory()).await?;
+        for size in sizes.iter().skip(1) {
+            match Self::at_checkpoint(log, &checkpoint_path("", *size), vkey).await {
+                Err(ReadArchiveError::Archive(ArchiveError::Missing { .. })) => {}
+                result => {
+                    let mut events = result?;
+                    events.warning = Some(format!(
+                        "{path} is missing from the archive, so denials from event {} onward are lost",
+                        events.size()
+                    ));
+                    return Ok(events);
+                }
+            }
+        }
+        Err(ArchiveError::Missing { path }.into())
+    }
+
+    async fn at_checkpoint(log: &ArchivedLog, path: &str, vkey: Option<&str>) -> Result<Self> {
+        let name = || name_in(vkey.unwrap_or(log.origin())).to_owned();
+        let note = log.read(path).await?;
         let note = note.ok_or_else(|| ReadArchiveError::NoCheckpoint(name()))?;
-        let checkpoint = NoteVerifier::parse(vkey)
-            .ok()
-            .and_then(|key| Checkpoint::open(&String::from_utf8_lossy(&note), &key).ok())
-            .ok_or_else(|| ReadArchiveError::InvalidCheckpoint(name()))?;
-        Ok(Self(log.verified(&checkpoint).await?))
+        let note = String::from_utf8_lossy(&note);
+        let checkpoint = match vkey {
+            Some(vkey) => NoteVerifier::parse(vkey)
+                .ok()
+                .and_then(|key| Checkpoint::open(&note, &key).ok()),
+            None => note
+                .split_once("\n\n")
+                .and_then(|(text, _)| Checkpoint::parse(&format!("{text}\n")).ok()),
+        };
+        let checkpoint = checkpoint.ok_or_else(|| ReadArchiveError::InvalidCheckpoint(name()))?;
+        let tiles = log.verified(&checkpoint).await?;
+        tiles
+            .bundle(checkpoint.size.saturating_sub(1) / TILE_WIDTH)
+            .await?;
+        Ok(Self {
+            tiles,
+            warning: None,
+        })
     }
 
     #[must_use]
     pub fn size(&self) -> u64 {
-        self.0.size()
+        self.tiles.size()
     }
 
     /// Returns the event at `index`, which may be a placeholder.
@@ -102,7 +152,7 @@ impl ArchivedEvents {
     /// If the event cannot be read and verified.
     pub fn get(&self, index: u64) -> LocalBoxFuture<'_, Result<Leaf>> {
         Box::pin(async move {
-            let bundle = self.0.bundle(index / TILE_WIDTH).await?;
+            let bundle = self.tiles.bundle(index / TILE_WIDTH).await?;
             let leaf = bundle.get((index % TILE_WIDTH) as usize);
             let leaf = leaf.and_then(|leaf| decode_leaf_at(index, leaf).ok());
             leaf.ok_or(ReadArchiveError::Undecodable(index))
@@ -117,19 +167,25 @@ impl ArchivedEvents {
         Box::pin(async move {
             let numbers = first / TILE_WIDTH..self.size().div_ceil(TILE_WIDTH);
             let mut indexes = numbers.start * TILE_WIDTH..;
-            let bundles = stream::iter(numbers).map(|number| self.0.bundle(number));
+            let bundles = stream::iter(numbers).map(|number| self.tiles.bundle(number));
             let mut bundles = bundles.buffered(CONCURRENT_READS);
-            let mut reader = LogCopyReader::default();
+            let (mut reader, mut epoch_started_at) = (LogCopyReader::default(), None);
             while let Some(bundle) = bundles.next().await {
                 let bundle = bundle?;
                 let leaves = bundle.iter().zip(&mut indexes);
                 for (leaf, index) in leaves.filter(|(_, index)| *index >= first) {
+                    let leaf = decode_leaf_at(index, leaf)
+                        .map_err(|_| ReadArchiveError::Undecodable(index))?;
+                    if leaf.action == "cluster.epoch" && leaf.decision == DECISION_ACCEPTED {
+                        epoch_started_at = Some(Timestamp::from_unix_millis(leaf.time_ms));
+                    }
                     take(&mut reader, index, leaf)?;
                 }
             }
             let last = self.get(self.size().saturating_sub(1)).await?;
             let mut period = reader.into_period(true);
             period.until = Some(Timestamp::from_unix_millis(last.time_ms));
+            period.epoch_started_at = epoch_started_at;
             Ok(period)
         })
     }
@@ -139,7 +195,7 @@ impl ArchivedEvents {
         let mut edge = Vec::new();
         for tile in edge_tiles(size) {
             if let TileLevel::Hashes(level) = tile.level {
-                let mut hashes = self.0.hash_tile(level, tile.index).await?;
+                let mut hashes = self.tiles.hash_tile(level, tile.index).await?;
                 hashes.truncate(tile.width.into());
                 edge.push(encode_hashes(&hashes));
             }
@@ -170,17 +226,23 @@ impl ArchivedEvents {
         Ok((shared < self.size() || shared == state.audit_size()).then_some(shared))
     }
 
-    /// Bisects `range` for the first event that is newer than the state.
+    /// Bisects `range` for the first event that is newer than the state. A gap, such as an expired beginning, is
+    /// harmless if an event that is older than the state follows it.
     async fn first_after(&self, state: &State, mut range: Range<u64>) -> Result<u64> {
         let end_of_state = (state.last_command_time().unix_millis(), state.audit_size());
+        let mut gap = None;
         while !range.is_empty() {
             let middle = range.start.midpoint(range.end);
-            match (self.get(middle).await?.time_ms, middle) < end_of_state {
-                true => range.start = middle.saturating_add(1),
-                false => range.end = middle,
+            match self.get(middle).await {
+                Ok(leaf) if (leaf.time_ms, middle) >= end_of_state => range.end = middle,
+                Ok(_) => (range.start, gap) = (middle.saturating_add(1), None),
+                Err(ReadArchiveError::Archive(error)) if error.damaged_path().is_some() => {
+                    (range.start, gap) = (middle.saturating_add(1), Some(error))
+                }
+                Err(error) => return Err(error),
             }
         }
-        Ok(range.end)
+        gap.map_or(Ok(range.end), |error| Err(error.into()))
     }
 }
 
@@ -189,8 +251,7 @@ fn name_in(vkey: &str) -> &str {
     log_name(vkey.split('+').next().unwrap_or_default())
 }
 
-fn take(reader: &mut LogCopyReader, index: u64, bytes: &[u8]) -> Result<()> {
-    let leaf = decode_leaf_at(index, bytes).map_err(|_| ReadArchiveError::Undecodable(index))?;
+fn take(reader: &mut LogCopyReader, index: u64, leaf: Leaf) -> Result<()> {
     // No hash covers a placeholder's action, so any placeholder could hide a revocation.
     if !leaf.erased_sha256.is_empty() {
         let action = leaf.action;
@@ -209,14 +270,56 @@ fn take(reader: &mut LogCopyReader, index: u64, bytes: &[u8]) -> Result<()> {
         .ok_or(ReadArchiveError::Undecodable(index))
 }
 
-/// Reads everything that the archive has after `state`. Also returns the names of the later logs that contributed.
+/// The operator's decisions about logs that earlier restores started.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct LogChoice<'a> {
+    pub included: &'a [String],
+    pub excluded: &'a [String],
+}
+
+/// The events that an archive has after a state.
+#[derive(Debug, Default)]
+pub struct ArchivedPeriod {
+    pub period: LostPeriod,
+    /// The logs of earlier restores that contributed.
+    pub later_logs: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// One log's events after the state.
+struct LogTail {
+    name: String,
+    events: ArchivedEvents,
+    period: LostPeriod,
+    follows: BTreeMap<String, u64>,
+}
+
+impl LogTail {
+    /// Returns true if `other` existed first, and continued after this log had started.
+    fn ran_beside(&self, other: &Self) -> bool {
+        if !self.follows.is_empty() {
+            return self
+                .follows
+                .get(&other.name)
+                .is_some_and(|size| other.events.size() > *size);
+        }
+        // Release 0.5 did not record the sizes, so this compares the clocks of two clusters.
+        let started = self.period.epoch_started_at;
+        self.name != other.name
+            && other.period.epoch_started_at <= started
+            && started < other.period.until
+    }
+}
+
+/// Reads everything that the archive has after `state`.
 ///
 /// # Errors
 /// If the archive ends before the state, or an event after the state cannot be read and verified.
 pub fn read_archive<'a>(
     store: &'a Arc<dyn ObjectStore>,
     state: &'a State,
-) -> LocalBoxFuture<'a, Result<(LostPeriod, Vec<String>)>> {
+    choice: LogChoice<'a>,
+) -> LocalBoxFuture<'a, Result<ArchivedPeriod>> {
     Box::pin(async move {
         let vkey = state
             .log_verifier()
@@ -227,37 +330,70 @@ pub fn read_archive<'a>(
         if let Some(shared) = own.shared_with(state).await? {
             period = own.read_from(shared).await?;
         }
-        let mut later_logs = Vec::new();
-        for log in other_logs(store.list("", LOGS_MAX).await?, state) {
-            match read_later_log(store, &log, state).await {
-                Ok(Some(later)) => {
-                    period.add_later_log(later);
-                    later_logs.push(log);
-                }
-                Ok(None) => {}
-                Err(error) => {
-                    let source = Box::new(error);
-                    return Err(ReadArchiveError::LaterLog { log, source });
-                }
-            }
+        let last_leaf = own.size().saturating_sub(1);
+        let own = LogTail {
+            name: state.audit_log_name().to_owned(),
+            events: own,
+            period,
+            follows: BTreeMap::new(),
+        };
+        let later = read_later_logs(store, state, &own, choice).await?;
+        let mut all = ArchivedPeriod {
+            period: own.period,
+            later_logs: Vec::new(),
+            warnings: Vec::from_iter(own.events.warning),
+        };
+        for log in later {
+            all.period.add_later_log(log.period);
+            all.later_logs.push(log.name);
+            all.warnings.extend(log.events.warning);
         }
-        if period.until.is_none() {
+        if all.period.until.is_none() {
             return Err(ReadArchiveError::Copy(LogCopyError::TooOld {
-                last_leaf: own.size().saturating_sub(1),
+                last_leaf,
                 known_leaf_count: state.audit_size(),
             }));
         }
-        Ok((period, later_logs))
+        Ok(all)
     })
+}
+
+async fn read_later_logs(
+    store: &Arc<dyn ObjectStore>,
+    state: &State,
+    own: &LogTail,
+    choice: LogChoice<'_>,
+) -> Result<Vec<LogTail>> {
+    let mut names = other_logs(store.list("", LOGS_MAX).await?, state);
+    names.retain(|name| !choice.excluded.contains(name));
+    let mut logs = Vec::new();
+    for log in names {
+        let read = read_later_log(store, &log, state).await.map_err(Box::new);
+        logs.extend(read.map_err(|source| ReadArchiveError::LaterLog { log, source })?);
+    }
+    for log in logs
+        .iter()
+        .filter(|log| !choice.included.contains(&log.name))
+    {
+        if let Some(other) = logs.iter().chain([own]).find(|other| log.ran_beside(other)) {
+            return Err(ReadArchiveError::ConcurrentLog {
+                log: log.name.clone(),
+                other: other.name.clone(),
+            });
+        }
+    }
+    Ok(logs)
 }
 
 /// Selects the logs that may be newer than the state, ordered by epoch. Two restores can start the same epoch.
 fn other_logs(names: Vec<String>, state: &State) -> Vec<String> {
-    let epoch = |name: &str| name.split_once('-')?.0.parse::<u64>().ok();
     let mut logs = Vec::<String>::new();
     for name in names {
-        if name != state.audit_log_name() && epoch(&name) >= Some(state.epoch()) {
-            logs.insert(logs.partition_point(|log| epoch(log) <= epoch(&name)), name);
+        if name != state.audit_log_name() && log_epoch(&name) >= Some(state.epoch()) {
+            logs.insert(
+                logs.partition_point(|log| log_epoch(log) <= log_epoch(&name)),
+                name,
+            );
         }
     }
     logs
@@ -269,9 +405,15 @@ async fn read_later_log(
     store: &Arc<dyn ObjectStore>,
     name: &str,
     state: &State,
-) -> Result<Option<LostPeriod>> {
-    let log = ArchivedLog::open(Arc::clone(store), Some(name)).await?;
-    let events = match ArchivedEvents::verify(&log, log.vkey()).await {
+) -> Result<Option<LogTail>> {
+    let log = match ArchivedLog::open(Arc::clone(store), Some(name)).await {
+        // Its description and all of its checkpoints have expired.
+        Err(ArchiveError::NoLog(_)) => return Ok(None),
+        log => log?,
+    };
+    // The key is only the archive's claim, so a log without its description is no less trustworthy.
+    let vkey = Some(log.vkey()).filter(|vkey| !vkey.is_empty());
+    let events = match ArchivedEvents::verify(&log, vkey).await {
         // That cluster stopped during its first upload.
         Err(ReadArchiveError::NoCheckpoint(_)) => return Ok(None),
         events => events?,
@@ -281,7 +423,13 @@ async fn read_later_log(
     if first == events.size() {
         return Ok(None);
     }
-    events.read_from(first).await.map(Some)
+    let period = events.read_from(first).await?;
+    Ok(Some(LogTail {
+        name: name.to_owned(),
+        events,
+        period,
+        follows: log.follows().clone(),
+    }))
 }
 
 #[cfg(test)]

@@ -269,6 +269,8 @@ pub struct LostPeriod {
     pub last_activated_authority: Option<ActivatedAuthority>,
     /// The highest epoch started by an earlier restore during the lost period, or 0 if there was none.
     pub last_epoch: u64,
+    /// The time at which the copy's last epoch started, if that was during the lost period.
+    pub(super) epoch_started_at: Option<Timestamp>,
     /// Events that may be denials or may reverse a denial, with their log indexes.
     events: Vec<(u64, LostDenial)>,
     /// The same for each log that an earlier restore started in the archive, oldest first.
@@ -405,6 +407,7 @@ impl LogCopyReader {
         let events = self.lost.into_iter();
         let events = events.filter_map(|(index, event)| Some((index, event?)));
         LostPeriod {
+            epoch_started_at: None,
             until: self.last.and_then(|(_, time)| time.parse().ok()),
             overlaps_known_log,
             last_activated_authority: self.last_activated_authority,

@@ -1,9 +1,9 @@
 //! Records which audit events are archived, and which the servers no longer keep.
 //!
-//! While the cluster has an archive, only archived events are released. Without one, the settings can allow drops, which
-//! are audited. The released prefix is proven to belong to the tree, so it authenticates the archive and lets a new
-//! server continue the tree. The state has neither the times of events nor the progress of sinks, so the proposer checks
-//! those.
+//! While the cluster has an archive, only archived events are released, and only expired ones are dropped. Without one,
+//! the settings can allow drops. Every drop is audited. The released prefix is proven to belong to the tree, so it
+//! authenticates the archive and lets a new server continue the tree. The state has neither the times of events nor the
+//! progress of sinks, so the proposer checks those.
 
 mod commands;
 mod history;
@@ -31,6 +31,10 @@ pub const DAMAGED_OBJECTS_MAX: usize = 64;
 
 /// Maximum length of an object's path within the archive.
 const PATH_LENGTH_MAX: usize = 256;
+
+fn is_path(text: &str) -> bool {
+    (1..=PATH_LENGTH_MAX).contains(&text.len()) && !text.contains(char::is_control)
+}
 
 /// The storage record, with its edge tiles decoded.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -69,6 +73,15 @@ impl LogStorage {
         if !has_archive && settings.keep_local_seconds != 0 && !settings.drop_unarchived {
             return Err(CommandRefusal::window_without_archive());
         }
+        let retention = settings.keep_archive_seconds;
+        if retention != 0 && !(1..=retention).contains(&settings.keep_local_seconds) {
+            return Err(CommandRefusal::archive_retention_within_window());
+        }
+        if !settings.archive_writer.is_empty() && !is_path(&settings.archive_writer) {
+            return Err(CommandRefusal::invalid(
+                "--audit-archive-writer is not the name of a log",
+            ));
+        }
         Ok(())
     }
 
@@ -93,6 +106,9 @@ impl State {
         self.check_archive_record(body)?;
         if let Some(index) = &body.index {
             return self.record_archive_index(context, index);
+        }
+        if body.expired != 0 {
+            return self.expire_archived_events(context, body.expired);
         }
         if body.restart {
             return self.abandon_archive(context, body);
@@ -122,6 +138,29 @@ impl State {
             let reason = format!("damaged objects: {}", self.storage.record.damaged.len());
             self.append_archive_event(context, body, reason);
         }
+        context.emit(Event::AuditStorageChanged);
+        Ok(CommandResult::default())
+    }
+
+    fn expire_archived_events(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        end: u64,
+    ) -> Decision<CommandResult> {
+        if self.require_settings()?.keep_archive_seconds == 0 || end <= self.storage.record.dropped
+        {
+            let detail = format!("the audit events before {end} are not due to expire");
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
+        }
+        if end > self.storage.record.released || !end.is_multiple_of(TILE_WIDTH) {
+            return Err(CommandRefusal::invalid(
+                "only whole, released tiles can expire",
+            ));
+        }
+        self.storage.record.dropped = end;
+        let leaf = leaf_with_subject(context, ACTION_AUDIT_DROP, end.to_string());
+        let reason = "expired".to_owned();
+        self.append_leaf(context, Leaf { reason, ..leaf });
         context.emit(Event::AuditStorageChanged);
         Ok(CommandResult::default())
     }
@@ -156,10 +195,9 @@ impl State {
             let detail = "the archived log belongs to another epoch";
             return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
-        let is_path = |path: &String| {
-            (1..=PATH_LENGTH_MAX).contains(&path.len()) && !path.contains(char::is_control)
-        };
-        if body.damaged.len() > DAMAGED_OBJECTS_MAX || !body.damaged.iter().all(is_path) {
+        if body.damaged.len() > DAMAGED_OBJECTS_MAX
+            || !body.damaged.iter().all(|path| is_path(path))
+        {
             return Err(CommandRefusal::invalid(
                 "the list of damaged objects is too long or has an invalid path",
             ));

@@ -400,7 +400,7 @@ refusals! {
     // The audit archive and the local window.
     600 Conflict retention_with_archive()
         "audit events cannot be erased, because the log is archived as immutable objects; to limit disk use, set \
-         --audit-keep-local";
+         --audit-keep-local, and to delete old events from the archive, also set --audit-keep-archive";
     601 Conflict archive_with_retention()
         "the audit log cannot be archived while it has a retention period, because archived events cannot be erased; \
          set --audit-keep-issuances, --audit-keep-denials and --audit-keep-changes to forever";
@@ -412,6 +412,9 @@ refusals! {
     604 Conflict events_not_archived(size)
         "the archive has no intact copy of the audit events before {size}; repair it, or accept the loss with \
          --audit-drop-unarchived true";
+    605 Conflict archive_retention_within_window()
+        "--audit-keep-archive is shorter than --audit-keep-local, so the servers would keep expired events; set both \
+         together, such as --audit-keep-local 30d --audit-keep-archive 400d";
 
     // The privilege model.
     400 OutOfRole leads_to_delegation(id)

@@ -129,6 +129,29 @@ fn only_archived_events_are_released_and_the_rest_continues_the_tree() {
 }
 
 #[test]
+fn only_released_events_expire_and_only_with_a_retention_period() {
+    let mut cluster = archived(SIZE);
+    cluster.accept(server_actor(1), release(&cluster, 512));
+    let [first, unaligned, local] =
+        [256, 300, 768].map(|end| archive(&cluster, |it| it.expired = end));
+    cluster.refuse(server_actor(1), first.clone(), Refusal::Stale);
+    let keep = |local| set(|it| (it.keep_local_seconds, it.keep_archive_seconds) = (local, 60));
+    for local in [0, 61] {
+        cluster.refuse(local_actor(), keep(local), Refusal::Conflict);
+    }
+    cluster.accept(local_actor(), keep(60));
+    for body in [unaligned, local] {
+        cluster.refuse(server_actor(1), body, Refusal::Invalid);
+    }
+    assert_eq!(
+        events(&cluster.accept(server_actor(1), first.clone())),
+        ["audit.drop 256"]
+    );
+    assert_eq!(boundaries(&cluster), [256, 512, SIZE]);
+    cluster.refuse(server_actor(1), first, Refusal::Stale);
+}
+
+#[test]
 fn archive_progress_is_monotonic_and_does_not_grow_the_log() {
     let mut cluster = archived(300);
     for size in [SIZE, 400] {

@@ -96,7 +96,7 @@ fn releasing_resumes_after_the_operator_accepts_a_lost_object() {
         site.wait_for_release(end);
         site.run("cluster settings --audit-drop-unarchived false");
         site.wait_for_release(site.fill_tile());
-        site.wait_until_healthy();
+        site.wait_for_finding("audit-archive", &format!("accepted): {path}"));
         assert!(
             site.run("audit tail --from 256 -o json")
                 .contains("site.test/late")

@@ -4,7 +4,7 @@ use chaos_tests::counterparts::{Counterpart, isolated};
 use chaos_tests::real_processes::addressed_cluster::configure_agent;
 use chaos_tests::real_processes::operator::contents;
 
-use super::site::{FIRST, Site, text};
+use super::site::{FIRST, Site};
 use super::store::Store;
 
 #[test]
@@ -21,6 +21,45 @@ fn a_restore_takes_revocations_from_a_bucket_and_archives_a_new_epoch() {
     });
 }
 
+#[test]
+fn a_drill_writes_only_if_confirmed_and_a_restore_then_asks_about_its_log() {
+    isolated(&[], || {
+        let store = Store::directory();
+        let mut site = Site::start(&store.config());
+        let log = site.log();
+        let entry = site.cluster.try_append_log_entry(None).unwrap();
+        let restore = site.back_up(&store);
+        site.wait_for_archive(&store, &log);
+        site.wait_for_finding("archive-disk", &store.url());
+
+        let mut drill = Site::start(&store.config());
+        drill.destroy();
+        // The drill's network does not reach the servers.
+        site.cluster.kill(FIRST);
+        drill.run(&restore);
+        site.resume(FIRST);
+        site.wait_for_archive(&store, &log);
+        drill.resume(FIRST);
+        drill.run(&format!("entry delete {entry}"));
+        let (confirm, drill_log) = (drill.wait_for_problem(&log.name), drill.log());
+        assert!(!store.files().join(&drill_log.name).exists());
+
+        drill.run(confirm.strip_prefix("mintmark ").unwrap());
+        drill.wait_for_archive(&store, &drill_log);
+        drill.destroy();
+        // The leader looks for other logs every few intervals, and only while its own grows.
+        site.assert_release_stays_at(0);
+        let exclude = format!("--exclude-log {}", drill_log.name);
+        site.wait_for_finding("archive-logs", &exclude);
+        site.destroy();
+        site.fails(&restore, &exclude);
+        site.run(&format!("{restore} {exclude}"));
+        site.resume(FIRST);
+        site.run(&format!("entry show {entry}"));
+        site.wait_for_archive(&store, &site.log());
+    });
+}
+
 fn restore_and_continue(store: &Store) {
     let mut site = Site::start(&store.config());
     let old = site.log();
@@ -31,11 +70,7 @@ fn restore_and_continue(store: &Store) {
     site.mint("early");
     site.set_window();
     site.wait_for_release(site.fill_tile());
-    let recipient = text(&site.json("backup keygen key.txt"), "recipient");
-    let created = site.json(&format!(
-        "backup create cluster.age --recipient {recipient}"
-    ));
-    let pin = text(&created, "trust_domain_key_pin");
+    let restore = site.back_up(store);
 
     // One revocation is in a released tile, and the other in the last partial tile.
     site.run(&format!("agent ban {agent}"));
@@ -43,17 +78,10 @@ fn restore_and_continue(store: &Store) {
     site.run(&format!("entry delete {entry}"));
     site.mint("lost");
     site.wait_for_archive(store, &old);
-    site.cluster.kill(FIRST);
-    site.cluster.delete_data(FIRST);
+    site.destroy();
     let old_objects = contents(&store.files().join(&old.name));
 
-    let sources = format!(
-        "cluster.age --key-file key.txt --pin {pin} --audit {}",
-        store.url()
-    );
-    site.run(&format!(
-        "backup restore {sources} --config config/{FIRST}.toml"
-    ));
+    site.run(&restore);
     site.resume(FIRST);
     assert_eq!(site.json(&format!("agent show {agent}"))["banned"], true);
     site.fails(&format!("entry show {entry}"), &entry);

@@ -261,6 +261,33 @@ impl Site {
         text(&finding, "fix")
     }
 
+    /// Waits for a finding of any severity that mentions `cause`.
+    pub fn wait_for_finding(&self, id: &str, cause: &str) -> Value {
+        eventually(&format!("doctor reports {cause}"), || {
+            let mut findings = Machine::at(self.cluster.directory()).findings().into_iter();
+            findings.find(|one| one["id"] == id && one.to_string().contains(cause))
+        })
+    }
+
+    /// Creates a backup, and returns the command that restores it with the archive, on any site.
+    pub fn back_up(&self, store: &Store) -> String {
+        let recipient = text(&self.json("backup keygen key.txt"), "recipient");
+        let created = self.json(&format!(
+            "backup create cluster.age --recipient {recipient}"
+        ));
+        let pin = text(&created, "trust_domain_key_pin");
+        let (here, url) = (self.cluster.directory().display(), store.url());
+        format!(
+            "backup restore {here}/cluster.age --key-file {here}/key.txt --pin {pin} --audit {url} --config config/{FIRST}.toml"
+        )
+    }
+
+    /// Stops the first server, and deletes its data.
+    pub fn destroy(&mut self) {
+        self.cluster.kill(FIRST);
+        self.cluster.delete_data(FIRST);
+    }
+
     pub fn wait_until_healthy(&self) {
         eventually("doctor reports no problem with the archive", || {
             self.findings()

@@ -20,6 +20,7 @@ eventually 'mintmark audit list --action audit.release | grep audit.release'
 KEY=$(log_key)
 replace s3://example-audit/prod/1-9d58 "$archive/$(basename "${KEY%%+*}")"
 follow guides/audit-archive 'Verify the archive'
+follow guides/audit-archive 'Delete old events from the archive'
 
 mv archive lost
 mint 1

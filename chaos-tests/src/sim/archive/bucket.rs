@@ -154,6 +154,13 @@ impl Contents {
             (&Method::PUT, path) => {
                 self.put(path, body, request.headers.contains_key(IF_NONE_MATCH))
             }
+            (&Method::DELETE, _) if self.is_write_once => {
+                error(StatusCode::FORBIDDEN, "AccessDenied")
+            }
+            (&Method::DELETE, path) => {
+                self.objects.remove(path);
+                (StatusCode::NO_CONTENT, Vec::new())
+            }
             (method, path) => panic!("a server sent {method} {path} to the archive"),
         }
     }
@@ -188,6 +195,7 @@ impl Contents {
         let names = self
             .objects
             .keys()
+            .filter(|path| Some(*path) > query.get("start-after"))
             .filter_map(|path| path.strip_prefix(prefix)?.split_inclusive('/').next());
         let names: BTreeSet<&str> = names.collect();
         let items = names.iter().map(|name| match name.ends_with('/') {

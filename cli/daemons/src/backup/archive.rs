@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mintmark_archive::{ArchiveConfig, ArchiveError, ArchiveUrl, ObjectStore};
-use mintmark_backup::restore::archive::{ArchivedEvents, ReadArchiveError, read_archive};
+use mintmark_backup::restore::archive::{
+    ArchivedEvents, LogChoice, ReadArchiveError, read_archive,
+};
 use mintmark_backup::restore::log_copy::{KnownLeaf, LogCopyError, LostPeriod};
 use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
@@ -47,17 +49,20 @@ pub fn open(
 pub async fn read_after_state(
     store: &Arc<dyn ObjectStore>,
     state: &State,
+    choice: LogChoice<'_>,
 ) -> Result<LostPeriod, Failure> {
-    let (period, later_logs) = read_archive(store, state).await.map_err(failure)?;
-    if !later_logs.is_empty() {
+    let read = read_archive(store, state, choice).await.map_err(failure)?;
+    for warning in &read.warnings {
+        print_note(&format!("warning: {warning}"));
+    }
+    if !read.later_logs.is_empty() {
         print_note(&format!(
             "the archive also has logs that earlier restores started ({}). Their denials are included, although \
-             their keys cannot be verified. To exclude them, append /{} to the URL",
-            later_logs.join(", "),
-            state.audit_log_name()
+             their keys cannot be verified. To exclude one, add --exclude-log LOG",
+            read.later_logs.join(", "),
         ));
     }
-    Ok(period)
+    Ok(read.period)
 }
 
 /// Reads the events that a running server lacks. It has appended other events since it was rolled back, so this
@@ -70,6 +75,9 @@ pub async fn read_after_fork(
     let archive = ArchivedEvents::open(store, &log.vkey)
         .await
         .map_err(failure)?;
+    if let Some(warning) = &archive.warning {
+        print_note(&format!("warning: {warning}"));
+    }
     let mut range = log.first_local..log.size.min(archive.size());
     while !range.is_empty() {
         let middle = range.start.midpoint(range.end);
@@ -83,7 +91,10 @@ pub async fn read_after_fork(
 }
 
 fn failure(error: ReadArchiveError) -> Failure {
-    let next_step = match error {
+    let next_step: &str = match &error {
+        ReadArchiveError::ConcurrentLog { log, .. } => &format!(
+            "if it is, add `--exclude-log {log}`; to reapply its bans and deletions, add `--include-log {log}`"
+        ),
         ReadArchiveError::Archive(ArchiveError::Store(_) | ArchiveError::NoLog(_)) => {
             "check the URL and this host's access to the archive, and rerun the command"
         }
@@ -91,9 +102,9 @@ fn failure(error: ReadArchiveError) -> Failure {
             "restore the object from a replica or an earlier version, specify a sink's file instead, or accept the \
              loss with --accept-lost-denials"
         }
-        ReadArchiveError::LaterLog { .. } => {
-            "repair that log, or accept the loss of its denials: append the directory of the backup's epoch to the URL"
-        }
+        ReadArchiveError::LaterLog { log, .. } => &format!(
+            "repair that log, or accept the loss of its denials with `--exclude-log {log}`"
+        ),
         ReadArchiveError::Copy(LogCopyError::TooOld { .. }) => {
             "the archive has no later changes: specify a sink's file, or continue with --accept-lost-denials"
         }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use ca_server::config::Config;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use mintmark_backup::restore::archive::LogChoice;
 use mintmark_backup::restore::denials::{DenialKind, LostDenial};
 use mintmark_backup::restore::log_copy::{self, KnownLeaf, LogCopyError, LostPeriod};
 use mintmark_backup::restore::replay::Replay;
@@ -35,6 +36,12 @@ pub struct LostDenialsArgs {
     /// Limit --skip to changes made at or after this time, such as 24h, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", requires = "skip")]
     since: Option<DateOrAge>,
+    /// Ignore this log in the archive, such as one that a restore drill added. Can be repeated.
+    #[arg(long, value_name = "LOG", requires = "audit")]
+    exclude_log: Vec<String>,
+    /// Reapply the changes in this archived log, although it ran beside another one. Can be repeated.
+    #[arg(long, value_name = "LOG", requires = "audit")]
+    include_log: Vec<String>,
     /// Show what would be reapplied and what would be withdrawn, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -166,7 +173,13 @@ impl LostDenialsArgs {
             return Ok(None);
         };
         if let Some(store) = archive::open(path, config.audit_archive.as_ref(), context)? {
-            return archive::read_after_state(&store, state).await.map(Some);
+            let choice = LogChoice {
+                included: &self.include_log,
+                excluded: &self.exclude_log,
+            };
+            return archive::read_after_state(&store, state, choice)
+                .await
+                .map(Some);
         }
         let input = context.open(path)?;
         let period = log_copy::read_log_copy(input, state.audit_size(), last_known_leaves);

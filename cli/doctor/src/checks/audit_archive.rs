@@ -21,6 +21,9 @@ const CRITICAL_TIME_LEFT: Duration = Duration::from_hours(48);
 /// Maximum number of damaged objects that the finding names.
 const NAMED_OBJECTS_MAX: usize = 5;
 
+/// A foreign log counts as active if it is at most this far behind the cluster's own.
+const ACTIVE_LOG_LAG_MAX_MS: i64 = 60 * 60 * 1000;
+
 /// One server's view of the archive.
 pub(super) struct ArchiveReport<'a> {
     member: &'a Member,
@@ -61,7 +64,12 @@ pub(super) fn finding(status: &Status) -> Option<Finding> {
     let Some(first) = faults.first() else {
         return Some(progress(leader.map(|leader| leader.archive)));
     };
-    let fix = format!("{}; see {GUIDE}", first.fix);
+    let fix = match leader.map(|leader| &leader.archive.withheld_log) {
+        Some(log) if !log.is_empty() => format!(
+            "mintmark cluster settings --audit-archive-writer {log} # never in a drill; first stop the other cluster"
+        ),
+        _ => format!("{}; see {GUIDE}", first.fix),
+    };
     let (left, disk) = time_left(status).unzip();
     let severity = match left.is_some_and(|left| left < CRITICAL_TIME_LEFT) {
         true => Severity::Critical,
@@ -74,6 +82,68 @@ pub(super) fn finding(status: &Status) -> Option<Finding> {
             .with_reason(why)
             .fix(fix),
     )
+}
+
+/// Reports conditions that do not stop archiving.
+pub(super) fn store_findings(status: &Status) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let Some(ArchiveReport {
+        member, archive, ..
+    }) = reports(status).find(|one| one.member.node_id == status.leader)
+    else {
+        return findings;
+    };
+    let (url, log) = (&archive.url, &archive.foreign_log);
+    if !log.is_empty() {
+        let lag_ms = archive
+            .archived_at_ms
+            .saturating_sub(archive.foreign_log_until_ms);
+        let severity = if lag_ms < ACTIVE_LOG_LAG_MAX_MS {
+            Severity::Warning
+        } else {
+            Severity::Info
+        };
+        let until = Timestamp::from_unix_millis(archive.foreign_log_until_ms);
+        let what =
+            format!("a restored copy of this cluster wrote {url}/{log}, most recently at {until}");
+        let fix = format!(
+            "if it was a drill, stop it, and delete that directory or restore with `--exclude-log {log}`; otherwise, see `mintmark help runbooks/split-cluster`"
+        );
+        findings.push(
+            Finding::new("archive-logs", severity, what)
+                .with_reason(
+                    "a restore must choose whether to reapply that log's bans and deletions",
+                )
+                .fix(fix),
+        );
+    }
+    if !archive.deletion_problem.is_empty() {
+        let what = format!(
+            "the servers do not delete expired objects: {}",
+            archive.deletion_problem
+        );
+        findings.push(
+            Finding::new("archive-expiry", Severity::Info, what)
+                .with_reason(
+                    "expired events remain in the store, unless a lifecycle rule deletes them",
+                )
+                .fix(format!(
+                    "allow the deletion, or use a lifecycle rule; see {GUIDE}"
+                )),
+        );
+    }
+    if archive.is_on_data_volume {
+        let what = format!(
+            "{url} is on the same file system as the data directory of {}",
+            member.name
+        );
+        findings.push(
+            Finding::new("archive-disk", Severity::Info, what)
+                .with_reason("releasing events frees no space, and they are lost with that disk")
+                .fix("check the path and its mount, and move the directory to another volume"),
+        );
+    }
+    findings
 }
 
 fn differing_urls(status: &Status) -> Option<Fault> {
@@ -121,7 +191,8 @@ fn damage(status: &Status) -> Option<Fault> {
     let named: Vec<&str> = paths.iter().copied().take(NAMED_OBJECTS_MAX).collect();
     (!paths.is_empty()).then(|| Fault {
         what: format!("the archive has missing or altered objects ({} found): {}", paths.len(), named.join(", ")),
-        fix: "restore them from the bucket's earlier versions or a copy of the archive. As a last resort, accept the \
+        fix: "restore them from the bucket's earlier versions or a copy of the archive, or move them out of cold \
+              storage. If a lifecycle rule deleted them, set a shorter --audit-keep-archive. As a last resort, accept the \
               loss with `mintmark cluster settings --audit-drop-unarchived true`",
     })
 }
@@ -200,12 +271,32 @@ fn progress(leader: Option<&AuditArchiveHealth>) -> Finding {
         archive.archived - first,
         Timestamp::from_unix_millis(archive.archived_at_ms),
     );
-    let what = format!(
+    let mut what = format!(
         "{count} of {} events were written to {url} and verified, most recently at {at}",
         archive.size
     );
+    if first > 0 {
+        what.push_str(&format!("; the log starts at event {first}"));
+    }
+    if !archive.lost.is_empty() {
+        let named: Vec<_> = archive
+            .lost
+            .iter()
+            .take(NAMED_OBJECTS_MAX)
+            .map(String::as_str)
+            .collect();
+        what.push_str(&format!(
+            "; objects have since been lost ({} accepted): {}",
+            archive.lost.len(),
+            named.join(", ")
+        ));
+    }
     if !archive.drop_unarchived {
-        return Finding::ok("audit-archive", what);
+        if archive.lost.is_empty() {
+            return Finding::ok("audit-archive", what);
+        }
+        return info(what)
+            .with_reason("searches and reports lack their events, unless you restore the objects");
     }
     info(what)
         .with_reason("--audit-drop-unarchived is set, so servers release events even if their archived copy is damaged")
@@ -298,6 +389,26 @@ mod tests {
         check(2, |a| a.url = "s3://other".into(), "s3://other on ca3");
         check(1, |a| a.archived = 799, "behind, with 799 of 1000");
         check(1, |a| a.released = 0, "release of old events");
+    }
+
+    #[test]
+    fn accepted_losses_and_other_clusters_stay_visible() {
+        let mut status = healthy();
+        assert_eq!(store_findings(&status), []);
+        let leader = archive(&mut status, 1);
+        leader.lost = vec!["1/tile/entries/000".into()];
+        leader.foreign_log = "2-ab".into();
+        leader.deletion_problem = "denied".into();
+        leader.is_on_data_volume = true;
+        assert_found(&status, Severity::Info, "1/tile/entries/000");
+        let ids: Vec<_> = store_findings(&status).iter().map(|one| one.id).collect();
+        assert_eq!(ids, ["archive-logs", "archive-expiry", "archive-disk"]);
+        assert_eq!(store_findings(&status)[0].severity, Severity::Warning);
+        let leader = archive(&mut status, 1);
+        leader.archived_at_ms = ACTIVE_LOG_LAG_MAX_MS;
+        (leader.problem, leader.withheld_log) = ("continued".into(), "3-cd".into());
+        assert_eq!(store_findings(&status)[0].severity, Severity::Info);
+        assert_found(&status, Severity::Warning, "--audit-archive-writer 3-cd");
     }
 
     #[test]

@@ -145,6 +145,14 @@ fn updated(old: &Settings, request: &ChangeSettingsRequest) -> Settings {
             .unwrap_or(old.keep_changes_seconds),
         keep_local_seconds: request.keep_local_seconds.unwrap_or(old.keep_local_seconds),
         drop_unarchived: request.drop_unarchived.unwrap_or(old.drop_unarchived),
+        keep_archive_seconds: request
+            .keep_archive_seconds
+            .unwrap_or(old.keep_archive_seconds),
+        archive_writer: request
+            .archive_writer
+            .as_ref()
+            .unwrap_or(&old.archive_writer)
+            .clone(),
         provider: (!oidc.issuer.is_empty()).then_some(oidc),
         jwt_key,
         jwt_key_life_seconds: request.jwt_key_life_seconds.unwrap_or(kept_life),

@@ -74,6 +74,12 @@ pub struct SettingsArgs {
     /// Permanently delete audit events older than --audit-keep-local, even if they are not archived.
     #[arg(long, value_name = "true|false")]
     audit_drop_unarchived: Option<bool>,
+    /// How long the archive keeps audit events, such as 400d. Older events are permanently deleted.
+    #[arg(long, value_name = "DURATION|forever")]
+    audit_keep_archive: Option<RetentionArg>,
+    /// Let the restored cluster with this log write to an archive that another cluster has continued to use.
+    #[arg(long, value_name = "LOG")]
+    audit_archive_writer: Option<String>,
     #[command(flatten)]
     provider: ProviderArgs,
 }
@@ -158,6 +164,8 @@ impl SettingsArgs {
             keep_changes_seconds: self.audit_keep_changes.map(|kept| kept.0),
             keep_local_seconds: self.audit_keep_local.map(|kept| kept.0),
             drop_unarchived: self.audit_drop_unarchived,
+            keep_archive_seconds: self.audit_keep_archive.map(|kept| kept.0),
+            archive_writer: self.audit_archive_writer,
             oidc_issuer: self.provider.oidc_issuer,
             oidc_client_id: self.provider.oidc_client_id,
             oidc_groups_claim: self.provider.oidc_groups_claim,
@@ -198,6 +206,8 @@ pub fn describe(settings: &Settings) -> Record {
         "audit_keep_changes": settings.keep_changes_seconds;
         "audit_keep_local": settings.keep_local_seconds;
         "audit_drop_unarchived": settings.drop_unarchived;
+        "audit_keep_archive": settings.keep_archive_seconds;
+        "audit_archive_writer": settings.archive_writer => omit_empty;
         "revision": settings.revision;
         "oidc": oidc => optional;
     }
@@ -269,17 +279,37 @@ pub async fn run(args: SettingsArgs, context: &Context) -> Result<(), Failure> {
     context.output.print_record(&record.and_lines(lines))
 }
 
-/// Warns and returns true if the server ignored the audit window, as release 0.4 does.
+/// Warns and returns true if the server ignored audit settings that its release lacks.
 pub fn warn_if_ignored(asked: &wire::ChangeSettingsRequest, after: &Settings) -> bool {
-    let was_ignored = (asked.keep_local_seconds() != 0 && after.keep_local_seconds == 0)
-        || (asked.drop_unarchived() && !after.drop_unarchived);
-    if was_ignored {
-        print_note(
-            "warning: this server runs an older release, and ignored --audit-keep-local and \
-             --audit-drop-unarchived; upgrade the servers first",
-        );
+    let flags = [
+        (
+            "--audit-keep-local",
+            asked.keep_local_seconds() != 0 && after.keep_local_seconds == 0,
+        ),
+        (
+            "--audit-drop-unarchived",
+            asked.drop_unarchived() && !after.drop_unarchived,
+        ),
+        (
+            "--audit-keep-archive",
+            asked.keep_archive_seconds() != 0 && after.keep_archive_seconds == 0,
+        ),
+        (
+            "--audit-archive-writer",
+            !asked.archive_writer().is_empty() && after.archive_writer.is_empty(),
+        ),
+    ];
+    let ignored: Vec<_> = flags
+        .into_iter()
+        .filter_map(|(flag, is_ignored)| is_ignored.then_some(flag))
+        .collect();
+    if !ignored.is_empty() {
+        print_note(&format!(
+            "warning: this server runs an older release, and ignored {}; upgrade the servers first",
+            ignored.join(" and ")
+        ));
     }
-    was_ignored
+    !ignored.is_empty()
 }
 
 /// Returns warnings if the issuer has changed, because external services require an exact match.

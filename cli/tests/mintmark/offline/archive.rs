@@ -103,15 +103,17 @@ fn a_damaged_archive_does_not_pass_as_a_copy() {
     let vkey = &archive(root, 1, 20, "part 1 0");
     Log::new(9).publish(&root.join("1"), false);
     let url = format!("file://{}/1", root.display());
-    for (lost, source) in [("log", "1"), ("checkpoints", url.as_str())] {
-        std::fs::rename(root.join("1").join(lost), root.join(lost)).unwrap();
-        refused(
-            root,
-            &["verify", source, "--vkey", vkey],
-            3,
-            &["no archived log"],
-        );
-    }
+    // Without its description, the log still ends at the newest archived checkpoint, not at the older copy.
+    std::fs::remove_file(root.join("1/log")).unwrap();
+    std::fs::remove_file(root.join("1/tile/0/000.p/20")).unwrap();
+    refused(root, &["verify", "1", "--vkey", vkey], 3, &["000.p/20"]);
+    std::fs::remove_dir_all(root.join("1/checkpoints")).unwrap();
+    refused(
+        root,
+        &["verify", &url, "--vkey", vkey],
+        3,
+        &["no archived log"],
+    );
 }
 
 #[test]

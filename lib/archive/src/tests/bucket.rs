@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::assert_conforms;
 use crate::testing::MemoryStore;
-use crate::{ArchiveConfig, Created, ObjectError, ObjectStore, open};
+use crate::{ArchiveConfig, Created, ObjectError, ObjectStore, S3Encryption, open};
 
 /// A bucket with Object Lock, outside of the default region.
 #[derive(Clone, Default)]
@@ -23,11 +23,18 @@ struct FakeBucket {
     objects: MemoryStore,
     lacks_conditions: bool,
     lacks_checksums: bool,
+    /// Rejects both kinds of header without naming them.
+    is_vague: bool,
+    /// The server's time, and the hour that it requires in signatures.
+    clock: Option<(&'static str, &'static str)>,
     next_errors: Arc<Mutex<VecDeque<(u16, &'static str)>>>,
 }
 
 fn error(status: u16, code: &str) -> Response {
-    let body = format!("<Error><Code>{code}</Code></Error>");
+    let body = match code {
+        "" => String::new(),
+        _ => format!("<Error><Code>{code}</Code></Error>"),
+    };
     (
         StatusCode::from_u16(status).unwrap(),
         [("x-amz-bucket-region", "eu-west-1")],
@@ -52,6 +59,11 @@ async fn serve(
     {
         return error(301, "PermanentRedirect");
     }
+    if let Some((date, hour)) = bucket.clock
+        && !headers["x-amz-date"].to_str().unwrap().starts_with(hour)
+    {
+        return ([("date", date)], error(403, "RequestTimeTooSkewed")).into_response();
+    }
     if let Some((status, code)) = bucket.next_errors.lock().pop_front() {
         return error(status, code);
     }
@@ -63,9 +75,15 @@ async fn serve(
         }
         let limit = query["max-keys"].parse().unwrap();
         let mut xml = format!("<ListBucketResult><Prefix>{prefix}</Prefix>");
+        if bucket.objects.paths().contains(prefix) {
+            xml += &format!("<Contents><Key>{prefix}</Key></Contents>");
+        }
+        let after = query
+            .get("start-after")
+            .map_or("", |key| &key[prefix.len()..]);
         for name in bucket
             .objects
-            .list(prefix.strip_suffix('/').unwrap(), limit)
+            .list_after(prefix.trim_end_matches('/'), after, limit)
             .await
             .unwrap()
         {
@@ -78,6 +96,17 @@ async fn serve(
         return (xml + "</ListBucketResult>").into_response();
     }
     let key = uri.path().strip_prefix("/logs/").unwrap();
+    if method == Method::DELETE {
+        bucket.objects.remove(key);
+        return StatusCode::NO_CONTENT.into_response();
+    }
+    if method == Method::PUT {
+        assert_eq!(headers["x-amz-server-side-encryption"], "aws:kms");
+        assert_eq!(
+            headers["x-amz-server-side-encryption-aws-kms-key-id"],
+            "alias/audit"
+        );
+    }
     let is_conditional = headers.contains_key("if-none-match");
     match (
         method == Method::GET,
@@ -85,6 +114,10 @@ async fn serve(
     ) {
         (true, Some(content)) => content.into_response(),
         (true, None) => error(404, "NoSuchKey"),
+        _ if bucket.is_vague && headers.contains_key("x-amz-checksum-sha256") => {
+            error(403, "SignatureDoesNotMatch")
+        }
+        _ if bucket.is_vague && is_conditional => error(400, "InvalidArgument"),
         _ if headers.contains_key("x-amz-checksum-sha256") == bucket.lacks_checksums => {
             let message = "<Message>header x-amz-checksum-sha256</Message>";
             let body = format!("<Error><Code>InvalidArgument</Code>{message}</Error>");
@@ -107,6 +140,7 @@ async fn start(bucket: &FakeBucket) -> (FakeServer, Arc<dyn ObjectStore>) {
     )
     .await;
     let config = ArchiveConfig {
+        encryption: S3Encryption::new(None, Some("alias/audit")).unwrap(),
         endpoint: Some(server.url.clone()),
         environment: [
             ("AWS_ACCESS_KEY_ID", "id"),
@@ -121,10 +155,16 @@ async fn start(bucket: &FakeBucket) -> (FakeServer, Arc<dyn ObjectStore>) {
 
 #[tokio::test(start_paused = true)]
 async fn a_bucket_works_with_and_without_conditional_writes_and_checksums() {
-    for (lacks_conditions, lacks_checksums) in [(false, false), (true, false), (true, true)] {
+    for (lacks_conditions, lacks_checksums, is_vague) in [
+        (false, false, false),
+        (true, false, false),
+        (true, true, false),
+        (true, true, true),
+    ] {
         let bucket = FakeBucket {
             lacks_conditions,
             lacks_checksums,
+            is_vague,
             ..FakeBucket::default()
         };
         let (_server, store) = start(&bucket).await;
@@ -158,4 +198,52 @@ async fn temporary_errors_are_retried_and_others_never_look_like_a_missing_objec
         store.replace("a", "two".into()).await,
         Err(ObjectError::Refused(_))
     ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_outlasts_throttling_and_tells_missing_and_cold_objects_from_outages() {
+    let bucket = FakeBucket::default();
+    let (_server, store) = start(&bucket).await;
+    store.create("a", "one".into()).await.unwrap();
+    let read = async |path, response, times| {
+        *bucket.next_errors.lock() = vec![response; times].into();
+        store.get(path).await
+    };
+    for (response, times) in [
+        ((503, "SlowDown"), 12),
+        ((400, "RequestTimeout"), 2),
+        ((307, "TemporaryRedirect"), 2),
+    ] {
+        assert_eq!(read("a", response, times).await, Ok(Some("one".into())));
+    }
+    assert_eq!(read("b", (404, ""), 1).await, Ok(None));
+    for (path, response, times) in [
+        ("a", (404, ""), 1),
+        ("b", (404, ""), 9),
+        ("a", (307, ""), 9),
+    ] {
+        let error = read(path, response, times).await.unwrap_err();
+        assert!(error.to_string().contains("endpoint"), "{error}");
+    }
+    for response in [(403, "InvalidObjectState"), (400, "KMS.DisabledException")] {
+        assert!(matches!(
+            read("a", response, 1).await,
+            Err(ObjectError::Unreadable { .. })
+        ));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn signatures_follow_the_servers_clock_for_up_to_a_day() {
+    for (date, hour, works) in [
+        ("Mon, 21 Sep 2026 16:30:00 GMT", "20260921T16", true),
+        ("Mon, 14 Sep 2026 16:30:00 GMT", "20260914T16", false),
+    ] {
+        let bucket = FakeBucket {
+            clock: Some((date, hour)),
+            ..FakeBucket::default()
+        };
+        let (_server, store) = start(&bucket).await;
+        assert_eq!(store.get("a").await.is_ok(), works);
+    }
 }

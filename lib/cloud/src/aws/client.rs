@@ -30,9 +30,10 @@ const CREDENTIAL_CODES: [&str; 10] = [
     "UnrecognizedClient",
 ];
 /// Codes of client errors that are worth retrying.
-const TRANSIENT_CODES: [&str; 3] = [
+const TRANSIENT_CODES: [&str; 4] = [
     "IDPCommunicationError",
     "RequestLimitExceeded",
+    "RequestTimeout",
     "Throttling",
 ];
 

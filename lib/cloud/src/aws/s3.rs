@@ -1,19 +1,22 @@
-//! Reads, writes and lists objects in Amazon S3 and compatible servers.
+//! Reads, writes, lists and deletes objects in Amazon S3 and compatible servers.
 //!
 //! Requests set no ACL, so objects are as private as their bucket. Keys must not need percent-encoding. A redirect can
 //! change the region, but cannot name a host.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use http::{Method, Response};
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::pem;
+use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::http::client::HttpError;
 use mintmark_runtime::http::web::{ConnectionPool, Retries, WebClient, WebError};
@@ -33,7 +36,12 @@ const RETRIES: Retries = Retries {
     attempts: 3,
     within: TIMEOUT,
 };
-const CONFLICT_PAUSE: Duration = Duration::from_millis(250);
+/// For responses that only an S3 client can interpret. Each attempt has its own [`RETRIES`].
+const ATTEMPTS_MAX: u32 = 5;
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+/// A host whose clock is further off would misjudge the age of objects, so its requests keep failing.
+const CLOCK_OFFSET_MAX_MS: u64 = 24 * 60 * 60 * 1000;
+const PAGE_KEYS_MAX: usize = 1000;
 const PAGES_MAX: usize = 100;
 const DEFAULT_REGION: &str = "us-east-1";
 
@@ -41,6 +49,14 @@ const DEFAULT_REGION: &str = "us-east-1";
 pub enum S3Error {
     #[error("S3 returned HTTP 404")]
     NoSuchKey,
+    #[error(
+        "the server returned HTTP 404 without an S3 error code; check the endpoint and any proxy"
+    )]
+    BareNotFound,
+    #[error(
+        "the server redirected the request to {0:?}; if you trust that host, configure it as the endpoint"
+    )]
+    Redirected(String),
     #[error("the object already exists")]
     Exists,
     #[error("the response is too large")]
@@ -49,6 +65,66 @@ pub enum S3Error {
     NotImplemented,
     #[error(transparent)]
     Cloud(#[from] CloudError),
+}
+
+impl S3Error {
+    /// Returns true if an optional header may be the cause. Google Cloud Storage, for one, does not name the header.
+    #[must_use]
+    pub fn may_reject_a_header(&self) -> bool {
+        let text = self.to_string();
+        matches!(
+            self,
+            Self::NotImplemented | Self::Cloud(CloudError::Rejected { status: 400, .. })
+        ) || text.contains("-checksum-")
+            || text.contains("SignatureDoesNotMatch")
+    }
+
+    /// Returns true if the object exists, but is in cold storage or its KMS key is unusable.
+    #[must_use]
+    pub fn is_unreadable_object(&self) -> bool {
+        let Self::Cloud(CloudError::Rejected { code, message, .. }) = self else {
+            return false;
+        };
+        code == "InvalidObjectState"
+            || (code.to_ascii_lowercase().starts_with("kms") && !code.contains("Throttling"))
+            || message.contains("kms:Decrypt")
+    }
+}
+
+/// The server-side encryption that uploads request. The default leaves it to the bucket.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct S3Encryption {
+    headers: Vec<(&'static str, String)>,
+}
+
+impl S3Encryption {
+    /// A key implies `aws:kms`.
+    ///
+    /// # Errors
+    /// A description of the invalid setting.
+    pub fn new(algorithm: Option<&str>, key: Option<&str>) -> Result<Self, String> {
+        let algorithm = match (algorithm, key) {
+            (None, None) => return Ok(Self::default()),
+            (_, Some(key)) if !consists_of(key, 1..=2048, u8::is_ascii_graphic) => {
+                return Err(format!("{key:?} is not a KMS key ID"));
+            }
+            (None, Some(_)) => "aws:kms",
+            (Some(name @ ("aws:kms" | "aws:kms:dsse")), _) | (Some(name @ "AES256"), None) => name,
+            (Some(name), _) => {
+                return Err(format!(
+                    "{name:?} must be aws:kms, aws:kms:dsse or, without a KMS key, AES256"
+                ));
+            }
+        };
+        let mut headers = vec![("x-amz-server-side-encryption", algorithm.to_owned())];
+        headers.extend(key.map(|key| {
+            (
+                "x-amz-server-side-encryption-aws-kms-key-id",
+                key.to_owned(),
+            )
+        }));
+        Ok(Self { headers })
+    }
 }
 
 /// A bucket and the server that hosts it.
@@ -126,7 +202,10 @@ pub struct S3Bucket {
     connections: ConnectionPool,
     location: Mutex<S3Location>,
     ca_file: Option<PathBuf>,
+    encryption: S3Encryption,
     lacks_checksums: AtomicBool,
+    /// The server's time minus ours, once it has rejected a signature's time.
+    clock_offset_ms: AtomicI64,
 }
 
 impl S3Bucket {
@@ -135,6 +214,7 @@ impl S3Bucket {
         client: AwsClient,
         location: S3Location,
         ca_file: Option<PathBuf>,
+        encryption: S3Encryption,
         response_bytes_max: usize,
     ) -> Self {
         Self {
@@ -147,14 +227,31 @@ impl S3Bucket {
             connections: ConnectionPool::default(),
             location: Mutex::new(location),
             ca_file,
+            encryption,
             lacks_checksums: AtomicBool::new(false),
+            clock_offset_ms: AtomicI64::new(0),
         }
     }
 
     /// # Errors
     /// [`S3Error::NoSuchKey`] if the bucket exists but the object does not.
     pub async fn get(&self, key: &str) -> Result<Bytes, S3Error> {
-        self.call(Method::GET, key, &[], Bytes::new()).await
+        match self.call(Method::GET, key, &[], Bytes::new()).await {
+            // A proxy may have sent this, so only a listing shows that the object is absent.
+            Err(S3Error::BareNotFound) if self.list(key, "", 1).await? != [""] => {
+                Err(S3Error::NoSuchKey)
+            }
+            result => result,
+        }
+    }
+
+    /// # Errors
+    /// If the request fails. The object does not have to exist.
+    pub async fn delete(&self, key: &str) -> Result<(), S3Error> {
+        match self.call(Method::DELETE, key, &[], Bytes::new()).await {
+            Ok(_) | Err(S3Error::NoSuchKey) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// # Errors
@@ -166,6 +263,9 @@ impl S3Bucket {
         only_if_absent: bool,
     ) -> Result<(), S3Error> {
         let mut headers = vec![("content-type", "application/octet-stream")];
+        for (name, value) in &self.encryption.headers {
+            headers.push((name, value));
+        }
         if only_if_absent {
             headers.push(("if-none-match", "*"));
         }
@@ -177,7 +277,7 @@ impl S3Bucket {
             headers.push(("x-amz-sdk-checksum-algorithm", "SHA256"));
             headers.push(("x-amz-checksum-sha256", &checksum));
             match self.call(Method::PUT, key, &headers, content.clone()).await {
-                Err(error) if error.to_string().contains("-checksum-") => {}
+                Err(error) if error.may_reject_a_header() => {}
                 written => return written.map(drop),
             }
         }
@@ -187,13 +287,19 @@ impl S3Bucket {
         written.map(drop)
     }
 
-    /// Returns the first names of objects and directories directly under `prefix`, which is empty or ends with a slash.
+    /// Returns the first names of objects and directories directly under `prefix` that sort after `after`.
     ///
     /// # Errors
     /// If the request fails.
-    pub async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, S3Error> {
+    pub async fn list(
+        &self,
+        prefix: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<String>, S3Error> {
         let (mut names, mut token) = (BTreeSet::new(), None::<String>);
-        let max_keys = limit.to_string();
+        let max_keys = limit.min(PAGE_KEYS_MAX).to_string();
+        let start_after = format!("{prefix}{after}");
         // A page may be short or even empty, for example in a bucket with many delete markers.
         for _ in 0..PAGES_MAX {
             let mut fields = vec![
@@ -203,7 +309,11 @@ impl S3Bucket {
                 ("prefix", prefix),
             ];
             fields.extend(token.as_deref().map(|token| ("continuation-token", token)));
-            let page = self.get(&format!("?{}", encode_query(&fields))).await?;
+            if !after.is_empty() {
+                fields.push(("start-after", &start_after));
+            }
+            let target = format!("?{}", encode_query(&fields));
+            let page = self.call(Method::GET, &target, &[], Bytes::new()).await?;
             let (listed, next) = parse_listing(&page, prefix)?;
             names.extend(listed);
             if next.is_none() || names.len() >= limit {
@@ -221,20 +331,31 @@ impl S3Bucket {
         headers: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Bytes, S3Error> {
-        let mut attempts = 1..RETRIES.attempts;
+        let mut attempts = 1..ATTEMPTS_MAX;
+        let mut backoff = Backoff::new(PAUSE_MIN, TIMEOUT);
         let response = loop {
             let location = self.location.lock().clone();
             let response = Box::pin(self.send(&location, &method, target, headers, &body)).await?;
             match other_region(&response, &location.region) {
                 _ if attempts.next().is_none() => break response,
                 Some(region) => self.location.lock().region = region,
-                // Another conditional write of this key was in progress, and may have failed.
-                None if response.status() == 409 => tokio::time::sleep(CONFLICT_PAUSE).await,
+                None if self.correct_clock(&response).is_some() => {}
+                None if is_temporary(&response) => {
+                    let jitter = draw_u64(&*self.web.host.entropy);
+                    tokio::time::sleep(backoff.next_delay(jitter)).await;
+                }
                 None => break response,
             }
         };
         match response.status().as_u16() {
-            404 if is_missing_key(response.body()) => return Err(S3Error::NoSuchKey),
+            204 if method == Method::DELETE => return Ok(Bytes::new()),
+            307 => {
+                let target = header(&response, "location").unwrap_or_default();
+                return Err(S3Error::Redirected(target.chars().take(200).collect()));
+            }
+            404 if response.body().is_empty() => return Err(S3Error::BareNotFound),
+            // A missing bucket also returns 404, and must not look like lost objects.
+            404 if has_error_code(&response, "NoSuchKey") => return Err(S3Error::NoSuchKey),
             412 => return Err(S3Error::Exists),
             501 => return Err(S3Error::NotImplemented),
             _ => {}
@@ -244,6 +365,21 @@ impl S3Bucket {
             self.client.own.invalidate().await;
         }
         Ok(result?)
+    }
+
+    /// Adopts the server's time for signatures, if the response rejects ours.
+    fn correct_clock(&self, response: &Response<Bytes>) -> Option<()> {
+        let date = header(response, "date")
+            .filter(|_| has_error_code(response, "RequestTimeTooSkewed"))?;
+        let date = httpdate::parse_http_date(date)
+            .ok()?
+            .duration_since(UNIX_EPOCH)
+            .ok()?;
+        let offset = i64::try_from(date.as_millis())
+            .ok()?
+            .checked_sub(self.web.host.clock.now().unix_millis())?;
+        (offset.unsigned_abs() <= CLOCK_OFFSET_MAX_MS)
+            .then(|| self.clock_offset_ms.store(offset, Ordering::Relaxed))
     }
 
     async fn send(
@@ -265,7 +401,15 @@ impl S3Bucket {
             headers,
             body,
         };
-        let request = request.sign(&credentials, self.web.host.clock.now())?;
+        let offset = self.clock_offset_ms.load(Ordering::Relaxed);
+        let now = self
+            .web
+            .host
+            .clock
+            .now()
+            .unix_millis()
+            .saturating_add(offset);
+        let request = request.sign(&credentials, Timestamp::from_unix_millis(now))?;
         let request = endpoint.resolve(request.body(body.clone()))?;
         let request = self.web.request(&endpoint.0, request).roots(self.roots()?);
         match request
@@ -295,18 +439,25 @@ impl S3Bucket {
 
 /// Returns the bucket's region if the request failed because it was meant for another one.
 fn other_region(response: &Response<Bytes>, used: &str) -> Option<String> {
-    let region = response
-        .headers()
-        .get("x-amz-bucket-region")?
-        .to_str()
-        .ok()?;
+    let region = header(response, "x-amz-bucket-region")?;
     let is_misdirected = matches!(response.status().as_u16(), 301 | 307 | 400);
     (is_misdirected && region != used && is_region_name(region)).then(|| region.to_owned())
 }
 
-/// A missing bucket and a misconfigured proxy also return 404, and must not look like lost objects.
-fn is_missing_key(body: &[u8]) -> bool {
-    body.is_empty() || error_code_and_message(body).is_some_and(|(code, _)| code == "NoSuchKey")
+fn header<'a>(response: &'a Response<Bytes>, name: &str) -> Option<&'a str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+fn has_error_code(response: &Response<Bytes>, expected: &str) -> bool {
+    !response.status().is_success()
+        && error_code_and_message(response.body()).is_some_and(|(code, _)| code == expected)
+}
+
+/// 409 means that another conditional write of the key was in progress, which may have failed.
+fn is_temporary(response: &Response<Bytes>) -> bool {
+    matches!(response.status().as_u16(), 307 | 409 | 429)
+        || has_error_code(response, "SlowDown")
+        || has_error_code(response, "RequestTimeout")
 }
 
 /// Returns the names in a page, and the token of the next page.

@@ -5,6 +5,7 @@ use std::path::Path;
 use futures_util::TryStreamExt as _;
 use mintmark_proto::mintmark::audit::v1::SearchRequest;
 use mintmark_proto::mintmark::raft::v1::RaiseFormat;
+use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_records::format::FORMAT_ARCHIVE_INDEX;
 use mintmark_runtime::testing::disk::SimDisk;
 

@@ -12,8 +12,8 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::{Checkpoint as SignedCheckpoint, Settings};
 use mintmark_runtime::Host;
-use mintmark_state::testing::{local_actor, log_signer, server_actor};
-use mintmark_state::{FINDINGS_MAX, FORMAT_AUDIT_ARCHIVE, State};
+use mintmark_state::testing::{local_actor, log_signer, next_epoch, server_actor};
+use mintmark_state::{FINDINGS_MAX, FORMAT_AUDIT_ARCHIVE, FORMAT_NEWEST, State};
 use mintmark_tlog::Checkpoint;
 use mintmark_tlog::note::NoteSigner;
 
@@ -87,11 +87,35 @@ impl Site {
         site
     }
 
+    pub async fn released_in_newest_format() -> Self {
+        let (site, format) = (Self::released().await, FORMAT_NEWEST);
+        site.server
+            .apply(Body::RaiseFormat(RaiseFormat { format }))
+            .await;
+        site
+    }
+
     /// Replaces the job with one that knows only the replicated state, like a new leader.
     pub fn restart_job(&mut self, store: Option<&MemoryStore>) {
         let archive = store
             .map(|store| Archive::new(Arc::new(store.clone()), "s3://logs".to_owned(), INTERVAL));
         self.audit.archive = archive.unwrap_or_default();
+        self.job = self.new_job();
+    }
+
+    /// Starts the next epoch, as a restore does, and returns the name of its log.
+    pub async fn restore(&mut self) -> String {
+        let epoch = self.server.consensus.read(next_epoch);
+        self.signer =
+            NoteSigner::from_seed(&epoch.log_key.as_ref().unwrap().origin, &[8; 32]).unwrap();
+        self.propose(Body::BeginEpoch(epoch)).await;
+        self.server
+            .consensus
+            .read(|state| state.audit_log_name().to_owned())
+    }
+
+    pub fn make_read_only(&mut self) {
+        self.audit.archive.is_read_only = true;
         self.job = self.new_job();
     }
 
@@ -111,7 +135,7 @@ impl Site {
         assert_eq!(result.refusal, 0, "{}", result.detail);
     }
 
-    pub async fn set(&self, change: fn(&mut Settings)) {
+    pub async fn set(&self, change: impl FnOnce(&mut Settings)) {
         let mut settings = self
             .server
             .consensus
@@ -180,9 +204,13 @@ impl Site {
             .unwrap_or_default()
     }
 
+    pub fn round(&self) -> Box<Round> {
+        Round::new(&self.host, &self.server.consensus, &self.audit).unwrap()
+    }
+
     /// Runs a follower's round, and returns the first event that the follower needs.
     pub async fn follow(&mut self) -> u64 {
-        let round = Round::new(&self.host, &self.server.consensus, &self.audit).unwrap();
+        let round = self.round();
         let _ = self.job.follow(&round).await;
         self.audit.delivery_progress.first_undelivered()
     }
@@ -197,7 +225,11 @@ impl Site {
         let requests = store.requests();
         assert_eq!(self.run(1).await, health);
         assert_eq!(store.requests(), requests, "an idle log causes requests");
+        self.assert_proves(store, &health).await;
+        health
+    }
 
+    pub async fn assert_proves(&self, store: &MemoryStore, health: &AuditArchiveHealth) {
         let log = ArchivedLog::open(Arc::new(store.clone()), None)
             .await
             .unwrap();
@@ -213,6 +245,5 @@ impl Site {
             tiles.hash_tile(0, index).await.unwrap();
             tiles.bundle(index).await.unwrap();
         }
-        health
     }
 }

@@ -63,6 +63,7 @@ fn upload(store: &MemoryStore, cluster: &TestCluster, seed: u8) {
     let description = LogDescription {
         origin: state.log_key().unwrap().origin.clone(),
         vkey,
+        follows: BTreeMap::new(),
         parts: vec![ArchivePart {
             log: log.to_owned(),
             first: 0,
@@ -84,7 +85,9 @@ fn archive(cluster: &TestCluster) -> Arc<MemoryStore> {
 
 async fn read(store: &Arc<MemoryStore>, backup: &TestCluster) -> Result<LostPeriod> {
     let store: Arc<dyn ObjectStore> = store.clone();
-    Ok(read_archive(&store, &backup.state).await?.0)
+    Ok(read_archive(&store, &backup.state, LogChoice::default())
+        .await?
+        .period)
 }
 
 async fn assert_refused(store: &Arc<MemoryStore>, backup: &TestCluster, reason: &str) {
@@ -182,6 +185,62 @@ async fn the_log_of_an_earlier_restore_adds_denials_and_lifts_none() {
     assert_eq!(denials(&period).last().unwrap(), "agent.ban b");
     assert!(denials(&read(&store, &restored).await.unwrap()).is_empty());
 
+    // A lifecycle rule deletes the oldest objects.
+    for log in [now.state.audit_log_name(), "2-0a0b0c0d"] {
+        for path in ["log", "tile/entries/000", "tile/0/000"] {
+            store.remove(&format!("{log}/{path}")).unwrap();
+        }
+    }
+    assert_eq!(
+        denials(&read(&store, &backup).await.unwrap()),
+        ["agent.ban a", "agent.ban b"]
+    );
+
     store.remove("2-0a0b0c0d/tile/1/000.p/1").unwrap();
     assert_refused(&store, &backup, "cannot read the log 2-0a0b0c0d").await;
+}
+
+#[tokio::test]
+async fn a_log_that_ran_beside_the_backups_needs_a_choice() {
+    let (backup, now) = history();
+    let mut drill = backup.clone();
+    drill.accept(local_actor(), Body::BeginEpoch(next_epoch(&drill.state)));
+    ban(&mut drill, "b");
+    let store = archive(&now);
+    upload(&store, &drill, 8);
+    assert_refused(&store, &backup, "from a drill").await;
+    let (shared, log): (Arc<dyn ObjectStore>, _) = (store.clone(), ["2-0a0b0c0d".to_owned()]);
+    for (included, excluded, count) in [(&log[..], &[][..], 2), (&[], &log, 1)] {
+        let read = read_archive(&shared, &backup.state, LogChoice { included, excluded }).await;
+        assert_eq!(denials(&read.unwrap().period).len(), count);
+    }
+    // Recorded sizes take precedence over the clocks.
+    let mut description = LogDescription::parse(&store.remove("2-0a0b0c0d/log").unwrap()).unwrap();
+    for size in [799, 800] {
+        description
+            .follows
+            .insert(now.state.audit_log_name().to_owned(), size);
+        store.put("2-0a0b0c0d/log", description.to_string());
+        assert_eq!(read(&store, &backup).await.is_ok(), size == 800);
+    }
+}
+
+#[tokio::test]
+async fn a_replica_without_the_newest_bundle_is_read_up_to_the_previous_checkpoint() {
+    let (backup, mut now) = history();
+    let store = archive(&now);
+    grow(&mut now, 810);
+    upload(&store, &now, 7);
+    store
+        .remove(&format!(
+            "{}/tile/entries/003.p/42",
+            now.state.audit_log_name()
+        ))
+        .unwrap();
+    let store: Arc<dyn ObjectStore> = store;
+    let read = read_archive(&store, &backup.state, LogChoice::default())
+        .await
+        .unwrap();
+    assert_eq!(denials(&read.period), ["agent.ban a"]);
+    assert!(read.warnings.concat().contains("from event 800"));
 }

@@ -82,14 +82,21 @@ pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialRepl
     DenialReplayStep::NeedsOperator(attempts)
 }
 
-/// Reapplies a longer window and the end of dropping, so that a restored cluster does not delete events that an
-/// operator had decided to keep. The change omits both settings if they have their defaults.
+/// Reapplies longer retention and the end of dropping, so that a restored cluster does not delete events that an
+/// operator had decided to keep. The change omits these settings if they have their defaults.
 fn keep_audit_events(settings: &mut Settings, change: &Change, state: &State) {
     settings.drop_unarchived &= value_after(change, "audit.drop_unarchived") == Some(true);
     let can_release = settings.drop_unarchived || !state.audit_storage().parts.is_empty();
     let old = settings.keep_local_seconds;
     settings.keep_local_seconds = match value_after(change, "audit.keep_local") {
         Some(DurationText(window)) if can_release && old != 0 => window.as_secs().max(old),
+        _ => 0,
+    };
+    let old = settings.keep_archive_seconds;
+    settings.keep_archive_seconds = match value_after(change, "audit.keep_archive") {
+        Some(DurationText(kept)) if settings.keep_local_seconds != 0 && old != 0 => {
+            kept.as_secs().max(old)
+        }
         _ => 0,
     };
 }

@@ -7,7 +7,7 @@ use crate::State;
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
-use crate::core::format::{FORMAT_ARCHIVE_INDEX, FORMAT_AUDIT_ARCHIVE};
+use crate::core::format::{FORMAT_ARCHIVE_INDEX, FORMAT_ARCHIVE_RETENTION, FORMAT_AUDIT_ARCHIVE};
 
 impl ReplicatedCommand for RecordAuditArchive {
     const APPLY: Apply<Self> = State::record_audit_archive;
@@ -16,6 +16,8 @@ impl ReplicatedCommand for RecordAuditArchive {
         Rules {
             min_format: if self.index.is_some() {
                 FORMAT_ARCHIVE_INDEX
+            } else if self.expired != 0 {
+                FORMAT_ARCHIVE_RETENTION
             } else {
                 FORMAT_AUDIT_ARCHIVE
             },

@@ -533,7 +533,8 @@ fn a_second_restore_of_a_backup_finds_the_denials_of_the_first_in_its_log() {
 fn a_restore_drops_no_audit_events_that_an_operator_had_decided_to_keep() {
     let set = |cluster: &mut TestCluster, values| {
         change_settings(cluster, |all| {
-            (all.keep_local_seconds, all.drop_unarchived) = values
+            (all.keep_local_seconds, all.drop_unarchived) = values;
+            all.keep_archive_seconds = 2 * all.keep_local_seconds;
         });
     };
     let mut old = TestCluster::with_governance();
@@ -548,5 +549,6 @@ fn a_restore_drops_no_audit_events_that_an_operator_had_decided_to_keep() {
         let (restored, _) = restore(&old, &now);
         let all = restored.state.settings().unwrap();
         assert_eq!((all.keep_local_seconds, all.drop_unarchived), expected);
+        assert_eq!(all.keep_archive_seconds, 2 * expected.0);
     }
 }
