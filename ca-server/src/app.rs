@@ -48,7 +48,6 @@ use self::error::{RunError, StartError};
 use self::identity_files::IdentityFiles;
 pub use self::identity_files::{delete_former_membership, vault_file, was_admitted};
 use self::jobs::OwnServerRecord;
-pub use self::kek::open_vault_offline;
 use self::peer_tls::PeerTls;
 pub use self::process::{load_file, parse_config, run_with_config_file};
 use self::server_pod::{ServerPod, discover_join_config};

@@ -3,6 +3,8 @@
 //! The restored server is the only member of its cluster and starts a new epoch. The membership file is written last,
 //! so the server can start only if everything else was written. The individual steps are in `mintmark_backup::restore`.
 
+pub mod dry_run;
+mod scratch_disk;
 pub mod source_cluster;
 
 use std::io::Read;
@@ -20,9 +22,9 @@ use mintmark_consensus::{ClusterId, OpenError, RaftConfig, SalvagedMember, salva
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_proto::mintmark::backup::v1::DataKey;
 use mintmark_proto::mintmark::state::v1::Server;
-use mintmark_runtime::disk::MODE_DIRECTORY;
+use mintmark_runtime::disk::{Disk, MODE_DIRECTORY};
 use mintmark_runtime::host::Host;
-use mintmark_signer::RestoredKeys;
+use mintmark_signer::{RestoredKeys, Vault};
 use mintmark_state::State;
 use thiserror::Error;
 
@@ -41,6 +43,12 @@ pub enum RestoreError {
     DataDirHasCluster(PathBuf),
     #[error("{} is not the data directory of a cluster member", .0.display())]
     DataDirHasNoCluster(PathBuf),
+    #[error("the restored data needs about {needed} bytes, but {} has room for {available}: free space or enlarge the disk", path.display())]
+    NoSpace {
+        path: PathBuf,
+        needed: u64,
+        available: u64,
+    },
     #[error(transparent)]
     DataDirectory(#[from] StartError),
     #[error("cannot use the server's data")]
@@ -120,19 +128,37 @@ pub async fn restore_from_backup<R: Read>(
     lost_denials: &[LostDenial],
     taken_epoch: u64,
 ) -> Result<RestoreReport, RestoreError> {
-    let RestorableBackup(VerifiedBackup { head, state, pin }) = backup;
-    let files = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
-    if files.membership().is_some() {
-        return Err(RestoreError::DataDirHasCluster(config.data_dir.clone()));
-    }
-    let keys = DataKeys::InBackup(&head.data_keys);
-    let epoch = begin_epoch(host, config, &files, state, keys, lost_denials, taken_epoch).await?;
+    let (pin, disk) = (backup.contents().pin, Arc::clone(&host.disk));
+    let (files, epoch) =
+        prepare_from_backup(host, disk, config, backup, lost_denials, taken_epoch).await?;
     let (paths, leaves) = create_stores(host, &files, &epoch)?;
     // This is the second pass over the file. The first pass verified its entire contents.
     let mut input = open_backup()?;
     let append = async |first, part| Ok::<_, RestoreError>(leaves.append(first, part).await?);
     content::read_backup(&mut input, Some(&pin), append).await?;
     finish(host, files, epoch, &paths, &leaves).await
+}
+
+/// Creates the new server's identity and keys on `disk`, and starts the epoch in memory.
+fn prepare_from_backup<'a>(
+    host: &'a Host,
+    disk: Arc<dyn Disk>,
+    config: &'a Config,
+    backup: RestorableBackup,
+    lost_denials: &'a [LostDenial],
+    taken_epoch: u64,
+) -> LocalBoxFuture<'a, Result<(IdentityFiles, NewEpoch), RestoreError>> {
+    Box::pin(async move {
+        let RestorableBackup(VerifiedBackup { head, state, .. }) = backup;
+        let files = IdentityFiles::open(disk, config, &*host.entropy)?;
+        if files.membership().is_some() {
+            return Err(RestoreError::DataDirHasCluster(config.data_dir.clone()));
+        }
+        let keys = DataKeys::InBackup(&head.data_keys);
+        let epoch =
+            begin_epoch(host, config, &files, state, keys, lost_denials, taken_epoch).await?;
+        Ok((files, epoch))
+    })
 }
 
 /// Makes a surviving server the sole member of its cluster. `lost_denials` lists the access that was revoked after the
@@ -146,13 +172,25 @@ pub fn restore_from_survivor<'a>(
     lost_denials: &'a [LostDenial],
 ) -> LocalBoxFuture<'a, Result<RestoreReport, RestoreError>> {
     Box::pin(async move {
+        let (files, epoch, old_leaves) = prepare_from_survivor(host, config, lost_denials).await?;
+        let (paths, leaves) = create_stores(host, &files, &epoch)?;
+        salvage::copy_leaves(&old_leaves, &leaves).await?;
+        finish(host, files, epoch, &paths, &leaves).await
+    })
+}
+
+/// Starts the epoch in memory, and also returns the server's existing audit log.
+fn prepare_from_survivor<'a>(
+    host: &'a Host,
+    config: &'a Config,
+    lost_denials: &'a [LostDenial],
+) -> LocalBoxFuture<'a, Result<(IdentityFiles, NewEpoch, LeafStore), RestoreError>> {
+    Box::pin(async move {
         let (files, survivor) = read_survivor(host, config).await?;
         let keys = DataKeys::WrappedFor(survivor.node_id);
         let epoch =
             begin_epoch(host, config, &files, survivor.state, keys, lost_denials, 0).await?;
-        let (paths, leaves) = create_stores(host, &files, &epoch)?;
-        salvage::copy_leaves(&survivor.leaves, &leaves).await?;
-        finish(host, files, epoch, &paths, &leaves).await
+        Ok((files, epoch, survivor.leaves))
     })
 }
 
@@ -202,7 +240,7 @@ fn begin_epoch<'a>(
     taken_epoch: u64,
 ) -> LocalBoxFuture<'a, Result<NewEpoch, RestoreError>> {
     Box::pin(async move {
-        let vault = crate::app::open_vault_offline(host, config).await?;
+        let vault = open_vault(host, config, files).await?;
         let peer_key = files.peer_key()?;
         let listen = &config.listen;
         let record = Server {
@@ -248,6 +286,23 @@ fn begin_epoch<'a>(
             taken_epoch,
         )?)
     })
+}
+
+/// Opens or creates the vault on the disk of `files`. Key services always use the host's disk, because a dry run must
+/// not forget that an HSM has rejected a PIN.
+async fn open_vault(
+    host: &Host,
+    config: &Config,
+    files: &IdentityFiles,
+) -> Result<Vault, StartError> {
+    let settings = config.kek_settings(host)?;
+    let host = Host {
+        disk: files.disk(),
+        ..host.clone()
+    };
+    let vault = Vault::open(&host, &files.vault_file(), settings).await?;
+    vault.unseal_with_services().await?;
+    Ok(vault)
 }
 
 /// Creates the new server's Raft directory and leaf store, removing the files of an interrupted attempt.
@@ -299,7 +354,7 @@ fn finish<'a>(
             &server.peer_certificate,
             false,
         );
-        let report = epoch.write_to_disk(host, paths, leaves).await?;
+        let report = Box::pin(epoch.write_to_disk(host, paths, leaves)).await?;
         files.save_membership(membership)?;
         Ok(report)
     })

@@ -61,6 +61,8 @@ pub struct VerifiedBackup {
     pub state: State,
     /// Pin of the key that signed the backup.
     pub pin: TrustDomainKeyPin,
+    /// Total size of the audit leaves.
+    pub leaf_bytes: u64,
 }
 
 /// Reads and verifies a backup, passing its leaves to `on_leaves` in order. The leaves must not be trusted until this
@@ -77,7 +79,7 @@ pub async fn read_backup<E: From<BackupContentError>>(
     let Part::Head(head) = frames.next()? else {
         return Err(BackupContentError::Malformed("its header is missing").into());
     };
-    let mut state = Vec::new();
+    let (mut state, mut leaf_bytes) = (Vec::new(), 0_u64);
     let (mut tree, mut released) = (Frontier::new(), 0);
     let seal = loop {
         match frames.next()? {
@@ -95,6 +97,7 @@ pub async fn read_backup<E: From<BackupContentError>>(
             Part::Leaves(part) if part.first_index == tree.size() => {
                 for leaf in &part.leaves {
                     tree.push(stored_hash(leaf));
+                    leaf_bytes = leaf_bytes.saturating_add(leaf.len() as u64);
                 }
                 on_leaves(part.first_index, part.leaves).await?;
             }
@@ -109,7 +112,12 @@ pub async fn read_backup<E: From<BackupContentError>>(
     if !fits || tree.size() != head.audit_size || released != state.audit_storage().released {
         return Err(BackupContentError::Malformed("its audit log does not match its state").into());
     }
-    Ok(VerifiedBackup { head, state, pin })
+    Ok(VerifiedBackup {
+        head,
+        state,
+        pin,
+        leaf_bytes,
+    })
 }
 
 fn check_seal(

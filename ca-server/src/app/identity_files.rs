@@ -346,6 +346,10 @@ impl IdentityFiles {
         }
     }
 
+    pub(crate) fn disk(&self) -> Arc<dyn Disk> {
+        Arc::clone(&self.disk)
+    }
+
     #[must_use]
     pub fn data_dir(&self) -> &Path {
         &self.data_dir

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_signer::authority::rotation::AuthorityRotation;
@@ -18,21 +17,6 @@ use crate::config::{Config, LoadError, load};
 pub(super) async fn open_vault(host: &Host, config: &Config) -> Result<Vault, StartError> {
     let (file, settings) = (vault_file(&config.keys_dir), config.kek_settings(host)?);
     Ok(Vault::open(host, &file, settings).await?)
-}
-
-/// Opens or creates the vault of a stopped server, and calls its key services if it has any.
-///
-/// # Errors
-/// Fails if the vault is unusable or no key service can unwrap its KEK.
-pub fn open_vault_offline<'a>(
-    host: &'a Host,
-    config: &'a Config,
-) -> BoxFuture<'a, Result<Vault, StartError>> {
-    Box::pin(async move {
-        let vault = open_vault(host, config).await?;
-        vault.unseal_with_services().await?;
-        Ok(vault)
-    })
 }
 
 fn settings_of_next_start(host: &Host, config: &Config) -> Result<KekSettings, String> {

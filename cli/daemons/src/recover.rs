@@ -75,7 +75,12 @@ async fn from_survivor(
     }
     warn_about_time_reset(state, context.now());
     if lost.is_dry_run() {
-        lost.print_dry_run(period.as_ref(), state, context)?;
+        let keys = api_key_ids(state);
+        let denials = lost.selected_denials(period.as_ref(), &keys, context)?;
+        drop(found);
+        let report = restore::dry_run::from_survivor(&context.host, config, &denials).await;
+        let report = report.map_err(|error| restore_failure(&error))?;
+        lost.print_summary(period.as_ref(), &report.manual_denials, keys.len(), context)?;
         return Ok(None);
     }
     let denials = lost.denials_to_repeat(
@@ -112,7 +117,7 @@ pub fn confirm_restore<'a>(
             None => keys_at(channel).await?,
         };
         if lost_denials_args.is_dry_run() {
-            let denials = lost_denials_args.selected_denials(period.as_ref(), context)?;
+            let denials = lost_denials_args.selected_denials(period.as_ref(), &keys, context)?;
             let manual = preview(client, denials).await?;
             return lost_denials_args.print_summary(period.as_ref(), &manual, keys.len(), context);
         }
@@ -129,7 +134,7 @@ pub fn confirm_restore<'a>(
         let applied = confirmed.applied_denials;
         let result = record! {
             "epoch": confirmed.epoch => label("epoch");
-            "applied_denials": applied => label("denials"), text(format!("{applied} repeated"));
+            "applied_denials": applied => label("revocations"), text(format!("{applied} reapplied"));
         };
         let next = "agents reconnect automatically: see `mintmark agent list`";
         context

@@ -82,7 +82,7 @@ When agents present certificates that the servers have no record of, the servers
 `mintmark cluster status`. If you deliberately restored an older copy of their data, confirm it with this command. Agents
 then reconnect automatically.
 
-Bans, deletions and revocations made after the copy are lost unless you pass a copy of the audit log with --audit.
+Bans, deletions and revocations that this data lacks are lost unless you pass a copy of the audit log with --audit.
 Preview them with --dry-run.
 
 Examples:

@@ -31,7 +31,7 @@ pub enum LogCopyError {
     },
     /// The copy ends before the backup does, so it does not cover the lost period.
     #[error(
-        "the copy ends at event {last_leaf}, but the backup already has {known_leaf_count} events"
+        "the audit log ends at event {last_leaf}, but the backup already has {known_leaf_count} events"
     )]
     TooOld {
         /// Index of the copy's last event.
@@ -40,21 +40,23 @@ pub enum LogCopyError {
         known_leaf_count: u64,
     },
     /// The copy has a gap.
-    #[error("event {first_missing_leaf} is missing from the copy")]
+    #[error("event {first_missing_leaf} is missing from the audit log")]
     Gap {
         /// Index of the first missing event.
         first_missing_leaf: u64,
     },
     /// The copy is from a different log.
     #[error(
-        "event {leaf} differs between the copy and the backup: they are from different clusters"
+        "event {leaf} differs between the audit log and the backup: they are from different clusters"
     )]
     LogMismatch {
         /// Index of the first event that differs.
         leaf: u64,
     },
     /// An event that may be a denial has been erased.
-    #[error("cannot determine what to deny: the copy has only the hash of event {leaf} ({action})")]
+    #[error(
+        "cannot determine what was revoked: the audit log has only the hash of event {leaf} ({action})"
+    )]
     ErasedLeaf {
         /// Index of the first such event.
         leaf: u64,
@@ -62,7 +64,7 @@ pub enum LogCopyError {
     },
     /// The subject of a denial is redacted.
     #[error(
-        "cannot determine what to deny: the copy masks the SPIFFE IDs of event {leaf} ({action})"
+        "cannot determine what was revoked: the audit log masks the SPIFFE IDs of event {leaf} ({action})"
     )]
     RedactedLeaf {
         /// Index of the first such event.

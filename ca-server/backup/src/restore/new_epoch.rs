@@ -144,6 +144,32 @@ impl NewEpoch {
         &self.server
     }
 
+    /// Returns the size of the state and of the new audit events.
+    #[must_use]
+    pub fn encoded_bytes(&self) -> u64 {
+        let leaves: usize = self.replay.leaves.iter().map(Vec::len).sum();
+        self.state().encode().len().saturating_add(leaves) as u64
+    }
+
+    /// Describes the restored cluster.
+    ///
+    /// # Errors
+    /// If the state has no valid trust-domain key.
+    pub fn report(&self) -> Result<RestoreReport, NewEpochError> {
+        let (replay, state, server) = (&self.replay, self.state(), &self.server);
+        let pin = trust_domain_pin_of(state)?;
+        Ok(RestoreReport {
+            epoch: state.epoch(),
+            node_id: server.node_id,
+            known_until: self.known_until,
+            entries: state.entry_count(),
+            agents: state.agent_records().len(),
+            replayed_denial_count: replay.replayed_count,
+            manual_denials: replay.manual_denials.clone(),
+            pin,
+        })
+    }
+
     /// Appends the new audit events to `leaves`, which already contains the restored state's events, and writes the
     /// state to disk.
     ///
@@ -155,25 +181,16 @@ impl NewEpoch {
         paths: &StorePaths,
         leaves: &LeafStore,
     ) -> Result<RestoreReport, NewEpochError> {
+        let report = self.report()?;
         let (replay, server) = (self.replay, self.server);
         let state = replay.state;
-        let pin = trust_domain_pin_of(&state)?;
         let first = state
             .audit_size()
             .saturating_sub(replay.leaves.len() as u64);
         leaves.append(first, replay.leaves).await?;
         leaves.flush().await?;
         save(host, paths.state_file().as_path(), &state, &server).await?;
-        Ok(RestoreReport {
-            epoch: state.epoch(),
-            node_id: server.node_id,
-            known_until: self.known_until,
-            entries: state.entry_count(),
-            agents: state.agent_records().len(),
-            replayed_denial_count: replay.replayed_count,
-            manual_denials: replay.manual_denials,
-            pin,
-        })
+        Ok(report)
     }
 }
 

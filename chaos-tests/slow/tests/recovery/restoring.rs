@@ -423,6 +423,70 @@ fn a_dry_run_shows_what_would_stop_the_restore() {
 }
 
 #[test]
+fn a_dry_run_passes_only_if_the_real_run_does() {
+    let mut cluster = one_server();
+    let directory = cluster.directory().to_owned();
+    let pin = back_up_for_dry_run(&directory);
+    copy_audit_log(&directory);
+    cluster.kill("server-1");
+    // Only the start of the epoch rejects an agent of another trust domain.
+    let mut log = std::fs::read_to_string(directory.join("audit.jsonl")).unwrap();
+    let mut event: Value = serde_json::from_str(log.lines().last().unwrap()).unwrap();
+    (event["action"], event["subject"]) = (
+        "agent.evict".into(),
+        "spiffe://other.test/spire/agent/a".into(),
+    );
+    for _ in 0..20 {
+        event["index"] = (event["index"].as_u64().unwrap() + 1).into();
+        log += &format!("{event}\n");
+    }
+    std::fs::write(directory.join("foreign.jsonl"), log).unwrap();
+    let both_runs = |command: &str, passes: bool| {
+        for flag in ["--dry-run", ""] {
+            let output = shell(&format!("mintmark {command} {flag}"), &directory);
+            let notes = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(
+                (output.status.success(), notes.contains("MM-3555")),
+                (passes, !passes),
+                "{command} {flag}: {notes}"
+            );
+            assert!(
+                flag.is_empty() || !directory.join("new").exists(),
+                "the dry run wrote files"
+            );
+        }
+        shell("rm -rf new", &directory);
+    };
+    let recover = "cluster recover --config config/server-1.toml";
+    both_runs(&format!("{recover} --audit foreign.jsonl"), false);
+    both_runs(&format!("{recover} --accept-lost-denials"), true);
+    let (root, domain) = (directory.display(), &cluster.endpoints().trust_domain);
+    for (settings, log, passes) in [
+        (String::new(), "audit", true),
+        (String::new(), "foreign", false),
+        (
+            format!("kek.passphrase_file = '{root}/missing'"),
+            "audit",
+            false,
+        ),
+        (format!("kek.file = '{root}/missing/kek'"), "audit", false),
+        (format!("kek.file = '{root}/key.txt'"), "audit", false),
+        (format!("keys_dir = '{root}/key.txt/keys'"), "audit", false),
+    ] {
+        let listen = "listen.api = '127.0.0.1:1'\nlisten.peer = '127.0.0.1:2'";
+        let config = format!(
+            "trust_domain = '{domain}'\ndata_dir = '{root}/new/data'\n{listen}\n{settings}"
+        );
+        std::fs::write(directory.join("new.toml"), config).unwrap();
+        let restore = "backup restore cluster.age --key-file key.txt --config new.toml";
+        both_runs(
+            &format!("{restore} --pin {pin} --audit {log}.jsonl"),
+            passes,
+        );
+    }
+}
+
+#[test]
 fn a_dry_run_without_a_copy_of_the_log_says_that_all_api_keys_would_be_revoked() {
     let cluster = one_server();
     let directory = cluster.directory();

@@ -57,7 +57,7 @@ pub async fn read_after_state(
     }
     if !read.later_logs.is_empty() {
         print_note(&format!(
-            "the archive also has logs that earlier restores started ({}). Their denials are included, although \
+            "the archive also has logs that earlier restores started ({}). Their revocations are included, although \
              their keys cannot be verified. To exclude one, add --exclude-log LOG",
             read.later_logs.join(", "),
         ));
@@ -103,7 +103,7 @@ fn failure(error: ReadArchiveError) -> Failure {
              loss with --accept-lost-denials"
         }
         ReadArchiveError::LaterLog { log, .. } => &format!(
-            "repair that log, or accept the loss of its denials with `--exclude-log {log}`"
+            "repair that log, or accept the loss of its revocations with `--exclude-log {log}`"
         ),
         ReadArchiveError::Copy(LogCopyError::TooOld { .. }) => {
             "the archive has no later changes: specify a sink's file, or continue with --accept-lost-denials"

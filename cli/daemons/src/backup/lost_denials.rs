@@ -9,7 +9,6 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use mintmark_backup::restore::archive::LogChoice;
 use mintmark_backup::restore::denials::{DenialKind, LostDenial};
 use mintmark_backup::restore::log_copy::{self, KnownLeaf, LogCopyError, LostPeriod};
-use mintmark_backup::restore::replay::Replay;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
@@ -22,7 +21,6 @@ use tonic::transport::Channel;
 
 use super::archive;
 use super::manual_steps::{describe_manual_denials, manual_steps};
-use super::restore_report::restore_failure;
 use super::server_leaves::ServerLeafReader;
 
 /// Flags for reapplying denials that were made after a cluster's restore point.
@@ -215,31 +213,24 @@ impl LostDenialsArgs {
         move |kind, at| !self.skip.contains(&kind) || since.is_some_and(|since| at < since)
     }
 
-    /// Returns the denials from the audit log copy, excluding any that are skipped.
+    /// Returns the denials from the audit log copy, excluding any that are skipped. Without a copy, revokes all of
+    /// `api_key_ids`.
     pub fn selected_denials(
         &self,
         lost_period: Option<&LostPeriod>,
+        api_key_ids: &[String],
         context: &Context,
     ) -> Result<Vec<LostDenial>, Failure> {
-        let denials = lost_period.map(|period| period.denials(self.wants(context.now())));
-        Ok(denials
-            .transpose()
-            .map_err(log_copy_failure)?
-            .unwrap_or_default())
-    }
-
-    /// Replays the denials on a copy of the state and prints the result of this dry run.
-    pub fn print_dry_run(
-        &self,
-        lost_period: Option<&LostPeriod>,
-        state: &State,
-        context: &Context,
-    ) -> Result<(), Failure> {
-        let denials = self.selected_denials(lost_period, context)?;
-        let replay = Replay::in_newest_format(state.clone(), &denials, context.now());
-        let replay = replay.map_err(|error| restore_failure(&error))?;
-        let keys = state.api_keys().count();
-        self.print_summary(lost_period, &replay.manual_denials, keys, context)
+        match lost_period {
+            Some(period) => period
+                .denials(self.wants(context.now()))
+                .map_err(log_copy_failure),
+            None if self.skip.contains(&DenialKind::ApiKeys) => Ok(Vec::new()),
+            None => Ok(api_key_ids
+                .iter()
+                .map(|key| LostDenial::api_key_revocation(key))
+                .collect()),
+        }
     }
 
     /// Summarizes the denials in the audit log copy by kind, and lists the denials in `manual`. If there is no copy,
@@ -266,7 +257,7 @@ impl LostDenialsArgs {
         rows.extend(groups(&skipped.unwrap_or_default(), "no"));
         context
             .output
-            .print_records(rows.iter().map(DenialGroup::describe), "later denials")?;
+            .print_records(rows.iter().map(DenialGroup::describe), "later revocations")?;
         for step in manual_steps(manual) {
             print_note(&format!("by hand, after the restore: {step}"));
         }
@@ -315,6 +306,7 @@ impl LostDenialsArgs {
         context: &Context,
     ) -> Result<Vec<LostDenial>, Failure> {
         let now = context.now();
+        let denials = self.selected_denials(lost_period, &api_key_ids, context)?;
         let Some(period) = lost_period else {
             print_note(&if known_until <= now {
                 format!(
@@ -324,20 +316,16 @@ impl LostDenialsArgs {
                 "any bans, evictions, deletions and revocations that this data lacks are lost"
                     .to_owned()
             });
-            if api_key_ids.is_empty() || self.skip.contains(&DenialKind::ApiKeys) {
+            if denials.is_empty() {
                 return Ok(Vec::new());
             }
             print_note(&format!(
                 "it is unknown which API keys were revoked in that period, so all {} are revoked: create new ones with `mintmark key create`",
                 api_key_ids.len()
             ));
-            return Ok(api_key_ids
-                .iter()
-                .map(|key| LostDenial::api_key_revocation(key))
-                .collect());
+            return Ok(denials);
         };
         note_end_of_copy(period);
-        let denials = period.denials(self.wants(now)).map_err(log_copy_failure)?;
         let groups = groups(&denials, YES);
         let groups = groups.iter().filter(|group| group.applied == YES);
         let counts: Vec<_> = groups
@@ -360,7 +348,7 @@ impl LostDenialsArgs {
 fn note_end_of_copy(period: &LostPeriod) {
     if let Some(until) = period.until {
         print_note(&format!(
-            "the copy of the audit log ends at {until}: later denials are lost"
+            "the copy of the audit log ends at {until}: later bans, deletions and revocations are lost"
         ));
     }
 }
@@ -383,7 +371,7 @@ fn log_copy_failure(error: LogCopyError) -> Failure {
                 Failure::new("MM-3635", Exit::Unhealthy, what)
                     .with_cause(&error)
                     .with_next_step("compare the pin from `mintmark backup verify` with your cluster's pin; if the \
-                         backup is yours, specify the correct copy")
+                         backup is yours, specify its audit log")
             }
             LogCopyError::ErasedLeaf { .. } => failure.with_next_step(
                 "specify an older copy that still contains this event, or exclude its kind with --skip",
@@ -392,7 +380,7 @@ fn log_copy_failure(error: LogCopyError) -> Failure {
                 "specify a copy that includes SPIFFE IDs, such as the output of `mintmark audit tail --from 0 -o \
                  json`, or exclude its kind with --skip",
             ),
-            _ => failure.with_next_step("specify a more recent copy, or accept the loss with --accept-lost-denials"),
+            _ => failure.with_next_step("specify a more recent copy of the log, or accept the loss with --accept-lost-denials"),
         }
 }
 

@@ -41,78 +41,78 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
     use Remedy::{Narrowed, Unspecified, Withdrawn};
     match (action, remedy) {
         ("entry.update", Withdrawn) => format!(
-            "entries that were moved or changed after the copy are deleted: {named}. Recreate them with \
+            "entries that were moved or changed after the restore point are deleted: {named}. Recreate them with \
              `mintmark entry apply`, and restore their access to secrets with `mintmark secret allow`"
         ),
         ("entry.update", Narrowed) => format!(
-            "entries that were changed after the copy allow only what both versions allow: {named}. Apply your files \
+            "entries that were changed after the restore point allow only what both versions allow: {named}. Apply your files \
              with `mintmark entry apply`"
         ),
         ("entry.update", Unspecified) => format!(
-            "entries that were changed after the copy are reverted to their old version: {named}. Apply your \
+            "entries that were changed after the restore point are reverted to their old version: {named}. Apply your \
              files with `mintmark entry apply`"
         ),
         ("agent.ban", _) => format!(
-            "banned after the copy, but able to attest again: {named}. When `mintmark agent list` shows one, run \
+            "banned after the restore point, but able to attest again: {named}. When `mintmark agent list` shows one, run \
              `mintmark agent ban`"
         ),
         ("agent.evict" | "agent.replace-key", _) => format!(
-            "evicted after the copy, but still listed: {named}. Run `mintmark agent delete ID` for each, unless it \
+            "evicted after the restore point, but still listed: {named}. Run `mintmark agent delete ID` for each, unless it \
              should stay banned: an eviction lifts a ban"
         ),
         ("operator.suspend" | "operator.withhold", Withdrawn) => format!(
-            "sign-in is disabled, because users who are not in the copy were suspended or locked out: {named}. \
+            "sign-in is disabled, because users who are not in the restored data were suspended or locked out: {named}. \
              Remove them from their groups at the identity provider, then run {TURN_SIGN_IN_ON}"
         ),
         ("operator.suspend" | "operator.withhold", _) => format!(
-            "suspended or locked out after the copy: {named}. They can sign in again while sign-in is enabled. \
+            "suspended or locked out after the restore point: {named}. They can sign in again while sign-in is enabled. \
              Delete their grants, or run `mintmark operator suspend` when they sign in"
         ),
         ("settings.change", Withdrawn) => format!(
-            "sign-in is disabled, because the identity provider may have been changed after the copy. Check \
+            "sign-in is disabled, because the identity provider may have been changed after the restore point. Check \
              `mintmark cluster settings`, then run {TURN_SIGN_IN_ON}"
         ),
         ("settings.change", _) => {
-            "the cluster's settings were changed after the copy: check `mintmark cluster settings`".to_owned()
+            "the cluster's settings were changed after the restore point: check `mintmark cluster settings`".to_owned()
         }
         ("witnesses.change", _) => {
-            "the witnesses were changed after the copy: check `mintmark cluster witnesses`".to_owned()
+            "the witnesses were changed after the restore point: check `mintmark cluster witnesses`".to_owned()
         }
-        ("approvals.change", Withdrawn) => "the approval rule was changed after the copy, and the strictest rule applies \
+        ("approvals.change", Withdrawn) => "the approval rule was changed after the restore point, and the strictest rule applies \
              until you set yours on a server with `mintmark governance approvals`".to_owned(),
         ("approvals.change", _) => {
-            "the approval rule was changed after the copy: check `mintmark governance approvals`".to_owned()
+            "the approval rule was changed after the restore point: check `mintmark governance approvals`".to_owned()
         }
-        ("policy.change", Withdrawn) => "the policy was changed after the copy, and everything that it governs is denied \
+        ("policy.change", Withdrawn) => "the policy was changed after the restore point, and everything that it governs is denied \
              until you set it again on a server with `mintmark policy update`".to_owned(),
-        ("policy.change", _) => "the policy was changed after the copy: check `mintmark policy show`".to_owned(),
+        ("policy.change", _) => "the policy was changed after the restore point: check `mintmark policy show`".to_owned(),
         ("federation.update" | "federation.refresh", Withdrawn) => format!(
-            "the federation with {named} is removed, because its bundle or endpoint changed after the copy. Ask \
+            "the federation with {named} is removed, because its bundle or endpoint changed after the restore point. Ask \
              the partner to run `mintmark federation invite`, and accept the invitation"
         ),
         ("federation.update" | "federation.refresh", Narrowed) => format!(
-            "the bundle of {named} changed after the copy, so only the authorities that remained in it are \
+            "the bundle of {named} changed after the restore point, so only the authorities that remained in it are \
              trusted until the next fetch. If `mintmark federation list` shows a failure or no endpoint, ask the \
              partner for a new invitation or bundle"
         ),
         ("kubernetes.connect", Narrowed) => format!(
-            "Kubernetes clusters that were changed after the copy keep only what both assignments allow: {named}. \
+            "Kubernetes clusters that were changed after the restore point keep only what both assignments allow: {named}. \
              Check `mintmark kubernetes list`"
         ),
         ("kubernetes.connect", Withdrawn) => format!(
-            "connected or changed after the copy, and disconnected until you run `mintmark kubernetes create`: {named}"
+            "connected or changed after the restore point, and disconnected until you run `mintmark kubernetes create`: {named}"
         ),
         ("server.remove", _) => format!(
-            "removed after the copy: {named}. If `mintmark cluster status` lists one, remove it again"
+            "removed after the restore point: {named}. If `mintmark cluster status` lists one, remove it again"
         ),
         ("issuer.update", Withdrawn) => format!(
-            "changed after the copy, and removed until you add them again with `mintmark issuer create`: {named}"
+            "changed after the restore point, and removed until you add them again with `mintmark issuer create`: {named}"
         ),
         ("secret.rotate", Withdrawn) => format!(
-            "rotated after the copy, and deleted until you store them again with `mintmark secret create`: {named}"
+            "rotated after the restore point, and deleted until you store them again with `mintmark secret create`: {named}"
         ),
         ("server.compromise" | "trust-domain-key.prepare", _) => {
-            "the trust-domain key was replaced after the copy, and an attacker may have the restored one: follow \
+            "the trust-domain key was replaced after the restore point, and an attacker may have the restored one: follow \
              `mintmark help runbooks/compromise`"
                 .to_owned()
         }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use ca_server::config::Config;
-use ca_server::restore::{self, source_cluster};
+use ca_server::restore::{self, dry_run, source_cluster};
 use clap::Args;
 use mintmark_backup::content::VerifiedBackup;
 use mintmark_backup::restore::ExaminedBackup;
@@ -77,7 +77,18 @@ pub fn restore(args: RestoreArgs, context: &Context) -> LocalBoxFuture<'_, Resul
         // Operators delete their data after a successful dry run, so all checks that do not require an empty directory must
         // run before this point.
         if lost.is_dry_run() {
-            return lost.print_dry_run(period.as_ref(), state, context);
+            let keys = api_key_ids(state);
+            let denials = lost.selected_denials(period.as_ref(), &keys, context)?;
+            let report =
+                dry_run::from_backup(&context.host, &config, restorable, &denials, taken_epoch)
+                    .await;
+            let report = report.map_err(|error| restore_failure(&error))?;
+            return lost.print_summary(
+                period.as_ref(),
+                &report.manual_denials,
+                keys.len(),
+                context,
+            );
         }
         let denials = lost.denials_to_repeat(
             period.as_ref(),

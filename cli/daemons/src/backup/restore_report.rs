@@ -39,7 +39,7 @@ pub fn print_restore_report(
         "known_until": report.known_until.to_string() => label("state of");
         "entries": report.entries => label("entries");
         "agents": report.agents => label("agents");
-        "repeated_denials": repeated => label("denials"), text(format!("{repeated} repeated"));
+        "repeated_denials": repeated => label("revocations"), text(format!("{repeated} reapplied"));
         "trust_domain_key_pin": hex::encode(report.pin) => label("join pin");
     };
     let next = format!(
