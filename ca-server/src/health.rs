@@ -121,7 +121,8 @@ impl GrowthMeter {
             self.growth = reporter.audit.measure_growth(now, limits).await;
             self.taken = Some((Instant::now(), limits));
         }
-        self.growth
+        let backups = &reporter.metrics.scheduled_backups;
+        self.growth.map(|growth| backups.add_to(growth))
     }
 }
 

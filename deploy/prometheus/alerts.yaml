@@ -113,12 +113,20 @@ groups:
           description: "Check its log for the cause. Once the authorities in the ConfigMap are rotated out, new agents cannot authenticate the servers."
 
       - alert: MintmarkNoBackup
-        expr: time() - max by (job) (mintmark_backup_last_timestamp_seconds) > 8 * 86400
+        expr: abs(time() - max by (job) (mintmark_backup_last_timestamp_seconds)) > 8 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "The servers of {{ $labels.job }} have no backup from the last week"
           description: "Create one with `mintmark backup create`. If backups are scheduled, check the servers' logs for errors."
+
+      - alert: MintmarkBackupsFailing
+        expr: abs(time() - mintmark_backup_stored_timestamp_seconds) > 2 * (mintmark_backup_interval_seconds > 0) + 120
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no correctly dated backup from its last two periods"
+          description: "Run `mintmark doctor` on that server, which shows why its scheduled backups fail. Otherwise, check its clock."
 
       - alert: MintmarkIssuingHeld
         expr: max by (job) (mintmark_issuing_held) == 1

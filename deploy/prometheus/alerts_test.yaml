@@ -122,6 +122,28 @@ tests:
           - {labels: '{alertname="MintmarkIssuingHeld", job="a"}', value: 1}
           - {labels: '{alertname="MintmarkNoBackup", job="a"}', value: 1}
 
+  - name: scheduled backups that fail or are misdated are reported within three periods
+    interval: 1m
+    input_series:
+      - {series: 'mintmark_backup_interval_seconds{instance="working"}', values: '3600x200'}
+      - {series: 'mintmark_backup_stored_timestamp_seconds{instance="working"}', values: '0+60x200'}
+      - {series: 'mintmark_backup_interval_seconds{instance="failing"}', values: '3600x200'}
+      - {series: 'mintmark_backup_stored_timestamp_seconds{instance="failing"}', values: '1x200'}
+      - {series: 'mintmark_backup_interval_seconds{instance="ahead"}', values: '3600x200'}
+      - {series: 'mintmark_backup_stored_timestamp_seconds{instance="ahead"}', values: '86400+60x200'}
+      - {series: 'mintmark_backup_interval_seconds{instance="unscheduled"}', values: '0x200'}
+      - {series: 'mintmark_backup_stored_timestamp_seconds{instance="unscheduled"}', values: '0x200'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2h
+        exp_samples:
+          - {labels: '{alertname="MintmarkBackupsFailing", instance="ahead"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 150m
+        exp_samples:
+          - {labels: '{alertname="MintmarkBackupsFailing", instance="ahead"}', value: 1}
+          - {labels: '{alertname="MintmarkBackupsFailing", instance="failing"}', value: 1}
+
   - name: an emergency is reported at once, and again if nobody confirms it
     interval: 5m
     input_series:

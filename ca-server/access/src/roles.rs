@@ -212,6 +212,8 @@ actions! {
     MigrateKek = "mintmark.cluster.MigrateKek", LOCAL;
     /// Back up the cluster, including its keys.
     CreateBackup = "mintmark.cluster.CreateBackup", LOCAL;
+    /// Record that a backup was stored.
+    ConfirmBackup = "mintmark.cluster.ConfirmBackup", LOCAL;
     /// Resume service after a restore.
     ConfirmRestore = "mintmark.cluster.ConfirmRestore", LOCAL;
     /// Show what confirming a restore would do.
@@ -403,6 +405,7 @@ impl Action {
                 | Self::MigrateKek
                 | Self::ImportAuthority
                 | Self::CreateBackup
+                | Self::ConfirmBackup
                 | Self::ConfirmRestore
                 | Self::ChangeSettings
                 | Self::ChangeWitnesses

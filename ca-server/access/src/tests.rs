@@ -293,6 +293,7 @@ const RIGHTS: &[(&str, &str)] = &[
     ("mintmark.cluster.FinishUpgrade", "-"),
     ("mintmark.cluster.MigrateKek", "-"),
     ("mintmark.cluster.CreateBackup", "-"),
+    ("mintmark.cluster.ConfirmBackup", "-"),
     ("mintmark.cluster.ConfirmRestore", "-"),
     ("mintmark.cluster.PreviewRestore", "A"),
     ("mintmark.cluster.ChangeSettings", "-"),

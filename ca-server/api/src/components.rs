@@ -45,8 +45,8 @@ use crate::services::agent::AgentService;
 use crate::services::approval::ApprovalService;
 use crate::services::audit::AuditService;
 use crate::services::bundle::BundleService;
-use crate::services::cluster::ClusterService;
 use crate::services::cluster::status::StatusReader;
+use crate::services::cluster::{BackupReceipts, ClusterService};
 use crate::services::compliance::ComplianceService;
 use crate::services::debug::DebugService;
 use crate::services::entry::EntryService;
@@ -305,6 +305,7 @@ impl Components {
             server_pods,
             rotation: self.signer.rotation.clone(),
             backup_source: self.backup_source(),
+            backup_receipts: BackupReceipts::default(),
             audit: self.audit.clone(),
             status: StatusReader {
                 clock: Arc::clone(&self.host.clock),

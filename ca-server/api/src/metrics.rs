@@ -16,6 +16,7 @@ use mintmark_access::Action;
 use mintmark_audit::archive::ArchiveMetrics;
 use mintmark_audit::detection::DetectionMetrics;
 use mintmark_audit::sink::SinkMetrics;
+use mintmark_backup::schedule::BackupMetrics;
 use mintmark_consensus::{ClockState, LinkStatistics};
 use mintmark_fanout::FanoutMetrics;
 use mintmark_kubernetes::publication::PublicationMetrics;
@@ -126,6 +127,7 @@ pub struct Metrics {
     audit_bytes: Gauge<u64, AtomicU64>,
     audit_disk_full: Gauge,
     backup: Gauge,
+    pub scheduled_backups: BackupMetrics,
     incident_deadlines: Family<DutyLabels, Gauge>,
     grant_review_due: Gauge,
     secret_rotation_due: Gauge,
@@ -260,6 +262,7 @@ impl Metrics {
             audit_bytes: Gauge::default(),
             audit_disk_full: Gauge::default(),
             backup: Gauge::default(),
+            scheduled_backups: BackupMetrics::default(),
             incident_deadlines: Family::default(),
             grant_review_due: Gauge::default(),
             secret_rotation_due: Gauge::default(),
@@ -297,6 +300,7 @@ impl Metrics {
             let name = "secret_rotation_due_timestamp_seconds";
             registry.register(name, help, self.secret_rotation_due.clone());
             self.detection.register(registry);
+self.scheduled_backups.register(registry);
         });
     }
 
@@ -593,6 +597,7 @@ mod tests {
             disk_space: DiskSpace {
                 free_bytes: 5,
                 total_bytes: 9,
+                device: 0,
             },
             clock_state: ClockState::Skewed(ClockOffset(-7_250)),
             differing_members: 1,

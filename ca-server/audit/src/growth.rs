@@ -69,6 +69,7 @@ pub(super) async fn measure(
         erasure_behind: first_retained < erasure_due,
         archive_due,
         release_due: release_due.saturating_sub(UNRELEASED_LEAVES_MAX),
+        backups: None,
     })
 }
 
@@ -220,6 +221,7 @@ mod tests {
                 erasure_behind: false,
                 archive_due: 29 * 256,
                 release_due: due_hours * 256,
+                backups: None,
             };
             assert_eq!(measured(log, 30, limits, 0).await, expected);
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mintmark_audit::committed::CommittedLog;
 use mintmark_audit::tail::{CommittedLeaves as _, LeavesError, read_when_stored};
 use mintmark_consensus::Consensus;
+use mintmark_events::forecast::BACKUP_LEAF_BYTES;
 use mintmark_proto::mintmark::raft::v1::{Actor, NoteBackup, Refusal, command};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -23,8 +24,6 @@ use crate::age::{AgeError, AgeRecipient, encryptor};
 
 /// Bytes of leaves per read.
 const LEAVES_BYTES: usize = 256 * 1024;
-/// Average size of a leaf, used only to estimate progress.
-const LEAF_BYTES: u64 = 350;
 /// Maximum number of chunks queued for a slow reader.
 const QUEUED_CHUNKS_MAX: usize = 4;
 /// A running backup keeps released audit leaves on disk, so a stalled reader must not hold it open.
@@ -54,6 +53,9 @@ pub enum CreateBackupError {
     /// The reader of the chunks stopped early.
     #[error("the client cancelled the backup, or stopped reading it")]
     Cancelled,
+    /// The chunks ended before the last one.
+    #[error("the server stopped before the backup was complete")]
+    Interrupted,
 }
 
 impl From<BackupError> for CreateBackupError {
@@ -74,10 +76,11 @@ pub struct BackupChunk {
     pub bytes_done: u64,
     /// Estimated total plaintext bytes.
     pub bytes_total: u64,
+    pub is_last: bool,
 }
 
-/// The chunks of a backup, in order. An error terminates the stream. If the channel closes without an error, the file
-/// is complete.
+/// The chunks of a backup, in order. An error terminates the stream. The file is complete only after a chunk with
+/// `is_last`, because the channel also closes if the task is aborted.
 pub type BackupChunks = mpsc::Receiver<Result<BackupChunk, CreateBackupError>>;
 
 /// Creates backups from this server's state.
@@ -144,6 +147,20 @@ impl BackupSource {
         }))
     }
 
+    /// Records that a backup is durable. The server is the actor, because a caller's approval covers only the start.
+    ///
+    /// # Errors
+    /// If the command cannot be committed.
+    pub async fn record_completion(
+        &self,
+        recipients: &[AgeRecipient],
+    ) -> Result<(), CreateBackupError> {
+        match self.audit_command(recipients, true) {
+            Some(completion) => self.record(completion).await,
+            None => Ok(()),
+        }
+    }
+
     /// Commits an audit event with this server as the actor.
     pub(crate) async fn record(&self, body: command::Body) -> Result<(), CreateBackupError> {
         let actor = Actor::server(self.consensus.node_id());
@@ -169,7 +186,7 @@ impl BackupSource {
         let mut writer = self.keys.begin(encryptor(recipients)?)?;
         let range = writer.audit_range();
         let (mut next, size) = (range.start, range.end);
-        let leaf_bytes = size.saturating_sub(next).saturating_mul(LEAF_BYTES);
+        let leaf_bytes = size.saturating_sub(next).saturating_mul(BACKUP_LEAF_BYTES);
         let mut progress = Progress {
             sender,
             bytes_done: 0,
@@ -191,18 +208,11 @@ impl BackupSource {
             let count = leaves.len() as u64;
             let data = writer.push_leaves(next, leaves.into_iter().map(Into::into).collect())?;
             progress
-                .send(data, count.saturating_mul(LEAF_BYTES))
+                .send(data, count.saturating_mul(BACKUP_LEAF_BYTES))
                 .await?;
             next = next.saturating_add(count);
         }
-        let data = writer.finish()?;
-        progress.send(data, 0).await?;
-        // The caller's approval covered only the start of the backup, so the completion is recorded with the server as
-        // the actor.
-        match self.audit_command(recipients, true) {
-            Some(completion) => self.record(completion).await,
-            None => Ok(()),
-        }
+        progress.send_chunk(writer.finish()?, true).await
     }
 }
 
@@ -221,10 +231,15 @@ impl Progress<'_> {
         if data.is_empty() {
             return Ok(());
         }
+        self.send_chunk(data, false).await
+    }
+
+    async fn send_chunk(&self, data: Vec<u8>, is_last: bool) -> Result<(), CreateBackupError> {
         let chunk = BackupChunk {
             data,
             bytes_done: self.bytes_done,
             bytes_total: self.bytes_total,
+            is_last,
         };
         let sent = self.sender.send_timeout(Ok(chunk), READER_TIMEOUT).await;
         sent.map_err(|_| CreateBackupError::Cancelled)

@@ -21,10 +21,11 @@ const DOMAIN_MAX: usize = 128;
 const ID_BYTES: usize = 4;
 
 /// The naming scheme of one server, for example `mintmark-example.org-1f2e3d4c-20270115T080000Z-1.age`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct BackupNames {
     cluster: String,
     node_id: u64,
+    other_members: Vec<u64>,
 }
 
 impl BackupNames {
@@ -39,9 +40,11 @@ impl BackupNames {
             .collect();
         let id = state.cluster_id()?;
         let id = hex::encode(id.get(..ID_BYTES)?);
+        let members = state.servers().map(|server| server.node_id);
         Some(Self {
             cluster: format!("{PREFIX}{domain}-{id}-"),
             node_id,
+            other_members: members.filter(|member| *member != node_id).collect(),
         })
     }
 
@@ -64,11 +67,13 @@ impl BackupNames {
         self.parts(name).is_some()
     }
 
-    /// Returns true if this server generated the name.
+    /// Returns true if this server or a former member generated the name.
     #[must_use]
-    pub fn belongs_to_server(&self, name: &str) -> bool {
-        let own = self.node_id.to_string();
-        self.parts(name).is_some_and(|(_, node_id)| node_id == own)
+    pub fn has_no_other_writer(&self, name: &str) -> bool {
+        let writer = self
+            .parts(name)
+            .and_then(|(_, node_id)| node_id.parse().ok());
+        writer.is_some_and(|writer| !self.other_members.contains(&writer))
     }
 
     /// Extracts the timestamp from a file name. Names in the release 0.2 format are also supported.
@@ -159,6 +164,7 @@ mod tests {
         BackupNames {
             cluster: format!("{PREFIX}{domain}-1f2e3d4c-"),
             node_id,
+            other_members: vec![3 - node_id],
         }
     }
 
@@ -169,10 +175,10 @@ mod tests {
         let name = own.name_at(at);
         assert_eq!(name, "mintmark-example.org-1f2e3d4c-20270115T080000Z-1.age");
         assert_eq!(own.parse_time(&name), Some(at));
-        assert!(own.belongs_to_cluster(&name) && own.belongs_to_server(&name));
+        assert!(own.belongs_to_cluster(&name) && own.has_no_other_writer(&name));
         assert!(!other.belongs_to_cluster(&name));
         let colleague = names("example.org", 2);
-        assert!(colleague.belongs_to_cluster(&name) && !colleague.belongs_to_server(&name));
+        assert!(colleague.belongs_to_cluster(&name) && !colleague.has_no_other_writer(&name));
         assert_ne!(colleague.name_at(at), name);
     }
 

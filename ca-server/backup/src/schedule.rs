@@ -1,22 +1,31 @@
-//! Scheduled backups, built on `create` and `names`.
+//! The job that creates scheduled backups.
 //!
-//! The newest backups are retained, and an old one is deleted only after a new one is complete. Clusters can share a
-//! directory: another cluster's files are neither counted nor deleted.
+//! The cluster records a backup as complete only after its file is durable. The schedule is derived from the files, so
+//! it persists across restarts, and servers that share a directory share one schedule.
 
-use std::path::{Path, PathBuf};
+mod directory;
+mod report;
+mod retention;
+mod store;
+
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mintmark_audit::search::SearchIndex;
-use mintmark_runtime::disk::{Disk, MODE_DIRECTORY};
+use mintmark_consensus::ClockState;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_runtime::job_failures::{JobFailures, ServerJob};
+use mintmark_runtime::job_failures::{BACKUP_SOURCE_PROBLEM, JobFailures, ServerJob};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use thiserror::Error;
 
+use self::directory::BackupDirectory;
+pub use self::report::BackupMetrics;
+use self::store::{BackupStore, Tick};
 use crate::age::AgeRecipient;
-use crate::create::BackupSource;
-use crate::file::{NewBackupFile, PARTIAL_SUFFIX};
+use crate::create::{BackupSource, CreateBackupError};
 use crate::names::{BackupNames, LegacyBackups};
 
 /// Settings for scheduled backups.
@@ -35,124 +44,127 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay after a failed backup.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Creates backups until shutdown. The time of the last backup is derived from its file name, so the schedule persists
-/// across restarts.
-pub fn run_scheduled_backups(
-    source: BackupSource,
-    audit_search: SearchIndex,
-    job_failures: JobFailures,
-    config: BackupConfig,
-) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let disk = Arc::clone(&source.host.disk);
-        let mut schedule = PeriodicSchedule::new(
-            CHECK_INTERVAL,
-            LoopWaker::new(),
-            source.tasks.cancellation_token(),
-        );
-        let mut legacy = LegacyBackups::new(audit_search);
+#[derive(Debug, Error)]
+enum ScheduleError {
+    #[error(transparent)]
+    Storage(#[from] io::Error),
+    #[error("{BACKUP_SOURCE_PROBLEM}")]
+    Source(#[from] CreateBackupError),
+    #[error("{BACKUP_SOURCE_PROBLEM}: its clock differs from those of the other servers")]
+    ClockSkew,
+}
+
+/// The job that creates a server's scheduled backups.
+#[derive(Debug)]
+pub struct BackupScheduler {
+    pub source: BackupSource,
+    pub audit_search: SearchIndex,
+    pub job_failures: JobFailures,
+    pub metrics: BackupMetrics,
+    pub config: BackupConfig,
+    pub data_dir: PathBuf,
+}
+
+impl BackupScheduler {
+    /// Creates backups until shutdown.
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        self.metrics.start(self.config.interval);
+        Box::pin(async move {
+            let stop = self.source.tasks.cancellation_token();
+            stop.run_until_cancelled(Box::pin(self.follow_schedule()))
+                .await;
+        })
+    }
+
+    async fn follow_schedule(&self) {
+        let directory = BackupDirectory {
+            disk: Arc::clone(&self.source.host.disk),
+            path: self.config.dir.clone(),
+            data_dir: self.data_dir.clone(),
+        };
+        let legacy = LegacyBackups::new(self.audit_search.clone());
+        let mut store = BackupStore::new(self.config.clone(), directory, Some(legacy));
+        let stop = self.source.tasks.cancellation_token();
+        let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
+        let mut is_unrecorded = false;
         while schedule.next().await {
-            let node_id = source.consensus.node_id();
-            let Some(naming) = source
-                .consensus
-                .read(|state| BackupNames::for_server(state, node_id))
-            else {
+            let Some(tick) = self.tick() else { continue };
+            if self.metrics.is_pending() {
+                // The forecast must not wait for the first backup, or for a hung mount. The pass below reports errors.
+                let _ = tokio::time::timeout(CHECK_INTERVAL, store.refresh(&tick)).await;
+                self.metrics.update(&store);
+            }
+            let result = tokio::select! {
+                biased;
+                result = Box::pin(self.back_up_if_due(&mut store, &tick, &mut is_unrecorded)) => result,
+                never = self.report_stall() => match never {},
+            };
+            self.metrics.update(&store);
+            report::report_problems(&store, self.source.host.clock.now(), &self.job_failures);
+            let Err(error) = result else {
+                self.job_failures.clear_failure(ServerJob::Backup);
                 continue;
             };
-            let now = source.host.clock.now();
-            let made = list_backups(&*disk, &config.dir, &naming, &mut legacy).await;
-            let last = made.last().and_then(|name| naming.parse_time(name));
-            if last.is_some_and(|last| last <= now && now.since(last) < config.interval) {
-                continue;
+            let mut reason = describe_with_causes(&error);
+            if matches!(error, ScheduleError::Storage(_)) {
+                reason = format!("{}: {reason}", self.config.dir.display());
             }
-            let path = config.dir.join(naming.name_at(now));
-            match write_backup(&source, &config, &path).await {
-                Ok(()) => {
-                    tracing::info!(path = %path.display(), "backup made");
-                    job_failures.clear_failure(ServerJob::Backup);
-                    let made = list_backups(&*disk, &config.dir, &naming, &mut legacy).await;
-                    let old = made.len().saturating_sub(config.keep_count);
-                    let old = made.into_iter().take(old);
-                    remove_files(
-                        &*disk,
-                        &config.dir,
-                        old.chain(partial_files(&*disk, &config.dir, &naming)),
-                    );
-                }
-                Err(reason) => {
-                    let path = path.display();
-                    tracing::warn!(%path, reason, "scheduled backup failed; retrying in a minute");
-                    let why = format!("{path}: {reason}");
-                    job_failures.record_failure(ServerJob::Backup, why);
-                    tokio::select! {
-                        () = tokio::time::sleep(RETRY_DELAY) => {}
-                        () = source.tasks.cancellation_token().cancelled_owned() => {}
-                    }
-                }
+            tracing::warn!(reason, "scheduled backup failed; retrying in a minute");
+            self.job_failures.record_failure(ServerJob::Backup, reason);
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns `None` before the cluster is initialized.
+    fn tick(&self) -> Option<Tick> {
+        let node_id = self.source.consensus.node_id();
+        self.source.consensus.read(|state| {
+            Some(Tick {
+                naming: BackupNames::for_server(state, node_id)?,
+                now: self.source.host.clock.now(),
+                cluster_time: state.last_command_time(),
+            })
+        })
+    }
+
+    /// `is_unrecorded` is true while the completion of a durable backup has not been committed.
+    async fn back_up_if_due(
+        &self,
+        store: &mut BackupStore,
+        tick: &Tick,
+        is_unrecorded: &mut bool,
+    ) -> Result<(), ScheduleError> {
+        let (source, recipients) = (&self.source, &self.config.recipients);
+        let start = Box::pin(async {
+            // In a shared directory, each server would find the other's last backup misdated, and write the next at once.
+            if matches!(source.consensus.check_clock(), ClockState::Skewed(_)) {
+                return Err(ScheduleError::ClockSkew);
             }
+            Ok(source
+                .create(recipients.clone(), |start| source.record(start))
+                .await?)
+        });
+        *is_unrecorded |= store.maintain(tick, start).await?;
+        if *is_unrecorded {
+            source.record_completion(recipients).await?;
+            *is_unrecorded = false;
         }
-    })
-}
-
-async fn write_backup(
-    source: &BackupSource,
-    config: &BackupConfig,
-    path: &Path,
-) -> Result<(), String> {
-    let disk = Arc::clone(&source.host.disk);
-    let made = disk.create_dir_all(&config.dir, MODE_DIRECTORY);
-    made.map_err(|error| describe_with_causes(&error))?;
-    let chunks = source
-        .create(config.recipients.clone(), |start| source.record(start))
-        .await;
-    let mut chunks = chunks.map_err(|error| describe_with_causes(&error))?;
-    let mut file =
-        NewBackupFile::create(disk, path).map_err(|error| describe_with_causes(&error))?;
-    while let Some(chunk) = chunks.recv().await {
-        let chunk = chunk.map_err(|error| describe_with_causes(&error))?;
-        let written = file.write(&chunk.data).await;
-        written.map_err(|error| describe_with_causes(&error))?;
+        Ok(())
     }
-    file.finish()
-        .await
-        .map_err(|error| describe_with_causes(&error))
-}
 
-/// Lists the names of this cluster's backups, oldest first.
-async fn list_backups(
-    disk: &dyn Disk,
-    flegacy: &Path,
-    naming: &BackupNames,
-    legacy: &mut LegacyBackups,
-) -> Vec<String> {
-    let mut own = Vec::new();
-    for name in disk.list(flegacy).unwrap_or_default() {
-        if naming.belongs_to_cluster(&name) || legacy.belongs_to_cluster(&name).await {
-            own.push(name);
-        }
-    }
-    own.sort_by_key(|name| naming.parse_time(name));
-    own
-}
-
-/// Lists the partial files left behind when this server was killed during a backup.
-fn partial_files<'a>(
-    disk: &dyn Disk,
-    flegacy: &Path,
-    naming: &'a BackupNames,
-) -> impl Iterator<Item = String> + use<'a> {
-    let files = disk.list(flegacy).unwrap_or_default().into_iter();
-    files.filter(|file| {
-        let name = file.strip_suffix(PARTIAL_SUFFIX);
-        name.is_some_and(|name| naming.belongs_to_server(name))
-    })
-}
-
-fn remove_files(disk: &dyn Disk, flegacy: &Path, names: impl Iterator<Item = String>) {
-    for name in names {
-        let path = flegacy.join(name);
-        if let Err(error) = disk.remove_file(&path) {
-            tracing::warn!(path = %path.display(), %error, "failed to remove an old backup");
-        }
+    /// Reports a backup that is still running when the next one is overdue, as on a hung network mount.
+    async fn report_stall(&self) -> std::convert::Infallible {
+        let limit = self.config.interval.saturating_add(RETRY_DELAY);
+        tokio::time::sleep(limit).await;
+        let reason = format!(
+            "{}: still not written after {} s",
+            self.config.dir.display(),
+            limit.as_secs()
+        );
+        self.job_failures.record_failure(ServerJob::Backup, reason);
+        std::future::pending().await
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -16,7 +16,7 @@ use mintmark_access::site_policy::{CURRENT_EXECUTABLE_PATH, PolicyEvaluator};
 use mintmark_audit::archive::Archive;
 use mintmark_audit::committed::CommittedLog;
 use mintmark_audit::{AuditLog, checkpoint, web, witnesses};
-use mintmark_backup::schedule::run_scheduled_backups;
+use mintmark_backup::schedule::BackupScheduler;
 use mintmark_consensus::Consensus;
 use mintmark_federation::configured::begin_configured_federations;
 use mintmark_federation::endpoint::{BundleEndpointServer, describe_endpoint};
@@ -225,9 +225,15 @@ fn start_integrations(server: &Components, config: &Config, tasks: &Tasks) {
     let job = begin_configured_federations(host.clone(), consensus.clone(), stop(), domains);
     tasks.spawn("configured federations", job);
     if let Some(backup) = config.backup.clone() {
-        let (search, failures) = (server.audit.search().clone(), server.job_failures.clone());
-        let job = run_scheduled_backups(server.backup_source(), search, failures, backup);
-        tasks.spawn("backups", job);
+        let job = BackupScheduler {
+            source: server.backup_source(),
+            audit_search: server.audit.search().clone(),
+            job_failures: server.job_failures.clone(),
+            metrics: server.metrics.scheduled_backups.clone(),
+            config: backup,
+            data_dir: config.data_dir.clone(),
+        };
+        tasks.spawn("backups", job.run());
     }
 }
 

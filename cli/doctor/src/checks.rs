@@ -4,6 +4,7 @@ pub mod agents;
 mod audit_archive;
 mod audit_disk;
 mod authorities;
+mod backups;
 mod cluster;
 mod credentials;
 pub mod daemon;

@@ -1,4 +1,4 @@
-//! Forecasts when the audit log will fill a server's disk.
+//! Forecasts when the audit log will fill a server's disk, including its copies in backups on the same volume.
 
 use std::time::Duration;
 
@@ -9,6 +9,8 @@ const DAY_SECONDS: u64 = 24 * 3_600;
 /// Disk usage of an erased leaf, including its hash, time and action, and its entries in the tiles and the search
 /// index.
 pub const ERASED_LEAF_BYTES: u64 = 100;
+/// Typical size of a leaf in a backup.
+pub const BACKUP_LEAF_BYTES: u64 = 350;
 /// Daily growth with 1,000 agents, ten entries per node and the default TTL, for estimates before anything is measured.
 pub const DAILY_BYTES_PER_1000_AGENTS: u64 = 170_000_000;
 
@@ -40,6 +42,26 @@ pub fn retention_period(settings: Option<&Settings>) -> Option<Duration> {
     (seconds != 0).then(|| Duration::from_secs(seconds))
 }
 
+/// Returns the space that a new leaf eventually takes, in the log and in all backups on the same volume.
+#[must_use]
+pub fn total_bytes_per_leaf(growth: &AuditGrowth) -> u64 {
+    let backups = growth.backups.unwrap_or_default();
+    // The average overstates it if a backup consists mostly of the state.
+    let each = (backups.latest_bytes / growth.retained_leaves.max(1)).min(BACKUP_LEAF_BYTES);
+    growth
+        .bytes_per_leaf
+        .saturating_add(each.saturating_mul(backups.copies))
+}
+
+/// Returns the space that remains once all backups have the size of the latest, or `None` if they do not fit.
+fn free_after_backups(growth: &AuditGrowth, free_bytes: u64) -> Option<u64> {
+    let backups = growth.backups.unwrap_or_default();
+    let usable = free_bytes
+        .saturating_add(backups.stored_bytes)
+        .checked_sub(backups.reserved_bytes)?;
+    usable.checked_sub(backups.copies.saturating_mul(backups.latest_bytes))
+}
+
 /// Returns the time until the log consumes `free_bytes`, or `None` if the log is not growing.
 ///
 /// Retention slows growth but does not stop it, because the hashes of erased leaves are kept.
@@ -49,6 +71,14 @@ pub fn time_until_full(
     free_bytes: u64,
     retention: Option<Duration>,
 ) -> Option<Duration> {
+    let backups = growth.backups.unwrap_or_default();
+    let Some(free_bytes) = free_after_backups(growth, free_bytes) else {
+        let fitting =
+            free_bytes.saturating_sub(backups.reserved_bytes) / backups.latest_bytes.max(1);
+        return Some(Duration::from_secs(
+            fitting.saturating_mul(backups.interval_seconds),
+        ));
+    };
     let retention = retention.filter(|_| !growth.erasure_behind);
     let per_day = u128::from(growth.leaves_per_day);
     // Number of leaves that will be appended before the erasure rate catches up with the append rate.
@@ -56,11 +86,17 @@ pub fn time_until_full(
         let kept = per_day * u128::from(retention.as_secs()) / u128::from(DAY_SECONDS);
         kept.saturating_sub(growth.retained_leaves.into())
     });
-    let (free, leaf) = (u128::from(free_bytes), u128::from(growth.bytes_per_leaf));
+    let (free, leaf) = (
+        u128::from(free_bytes),
+        u128::from(total_bytes_per_leaf(growth)),
+    );
     let whole = free.checked_div(leaf)?;
-    let fitting = match whole <= before_erasure {
-        true => whole,
-        false => before_erasure + (free - before_erasure * leaf) / u128::from(ERASED_LEAF_BYTES),
+    // A backup has no tiles or index, which make up about half of an erased leaf.
+    let erased = u128::from(ERASED_LEAF_BYTES) * (2 + u128::from(backups.copies)) / 2;
+    let fitting = if whole <= before_erasure {
+        whole
+    } else {
+        before_erasure + (free - before_erasure * leaf) / erased
     };
     let seconds = (fitting * u128::from(DAY_SECONDS)).checked_div(per_day)?;
     Some(Duration::from_secs(seconds.try_into().unwrap_or(u64::MAX)))
@@ -72,7 +108,8 @@ pub fn window_fits(growth: &AuditGrowth, free_bytes: u64, window: Duration) -> b
     let seconds = peak_age(window).as_secs();
     let peak = growth.leaves_per_day.saturating_mul(seconds) / DAY_SECONDS;
     let more = peak.saturating_sub(growth.retained_leaves);
-    more.saturating_mul(growth.bytes_per_leaf) <= free_bytes
+    let needed = more.saturating_mul(total_bytes_per_leaf(growth));
+    free_after_backups(growth, free_bytes).is_some_and(|free| needed <= free)
 }
 
 /// Returns true if a server's report shows that events stay on its disk after they leave the window.

@@ -73,6 +73,8 @@ pub struct DiskSpace {
     pub free_bytes: u64,
     /// Total size in bytes.
     pub total_bytes: u64,
+    /// The device number, which is the same for all mounts of a file system.
+    pub device: u64,
 }
 
 /// Returns true if an error or one of its causes means that the disk is full. Earlier writes are intact in that case.
@@ -212,7 +214,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         self.write_atomic(path, &kept, self.permission_bits(path)?)
     }
 
-    /// Durably renames a file within a file system, replacing the destination. Unsupported on simulated disks.
+    /// Durably renames a file within a file system, replacing the destination.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`.

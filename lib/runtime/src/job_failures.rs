@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
+/// Marks a backup failure that is not caused by the backup directory, and therefore needs different advice.
+pub const BACKUP_SOURCE_PROBLEM: &str = "the server could not complete it";
+
 /// A background job that can fail. `mintmark doctor` identifies each job by its ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerJob {
@@ -16,6 +19,12 @@ pub enum ServerJob {
     UpstreamExpiryCheck,
     /// Creating a scheduled backup.
     Backup,
+    /// Stored backups are truncated or unreadable.
+    BackupDamage,
+    /// Stored backups are dated in the future.
+    BackupDates,
+    /// The configured number of backups does not fit.
+    BackupSpace,
     /// Loading the custom detection rules.
     DetectionRules,
     /// Providing a valid certificate for the bundle endpoint.
@@ -48,6 +57,9 @@ impl ServerJob {
             Self::Upstream => "upstream",
             Self::UpstreamExpiryCheck => "upstream-ends",
             Self::Backup => "backup",
+            Self::BackupDamage => "backup-damage",
+            Self::BackupDates => "backup-dates",
+            Self::BackupSpace => "backup-space",
             Self::DetectionRules => "detection-rules",
             Self::BundleEndpoint => "bundle-endpoint",
             Self::OpenIdListener => "openid-listener",

@@ -1390,6 +1390,9 @@ pub struct BeginEpoch {
     /// banned or evicted during the lost period
     #[prost(string, repeated, tag = "8")]
     pub denied_agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// also denies those of the current epoch, which may not fit in a command; format 9
+    #[prost(bool, tag = "340")]
+    pub keeps_denied_agents: bool,
     /// revoked during the lost period
     #[prost(string, repeated, tag = "9")]
     pub revoked_authorities: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,

@@ -35,6 +35,7 @@ use mintmark_state::State;
 use tonic::{Request, Response, Status};
 
 use self::backup::BackupStream;
+pub use self::backup::receipts::BackupReceipts;
 use self::lookup::EntrySearch;
 use self::responses::ExplainQuery;
 use self::status::StatusReader;
@@ -56,7 +57,7 @@ pub struct ClusterService {
     pub server_pods: Option<ServerPodVerifier>,
     pub rotation: AuthorityRotation,
     pub backup_source: BackupSource,
-
+    pub backup_receipts: BackupReceipts,
     pub audit: AuditLog,
     pub status: StatusReader,
     pub commit_prober: CommitProber,
@@ -74,11 +75,30 @@ impl wire::cluster_server::Cluster for ClusterService {
         let pieces = backup::create_backup(
             &self.guard,
             &self.backup_source,
+            &self.backup_receipts,
             proposer,
             request.get_ref(),
         )
         .await?;
         Ok(Response::new(pieces))
+    }
+
+    async fn confirm_backup(
+        &self,
+        request: Request<wire::ConfirmBackupRequest>,
+    ) -> Result<Response<wire::ConfirmBackupResponse>, Status> {
+        // The receipt shows that the backup itself was approved.
+        let _ = self
+            .guard
+            .authorize(&request, Action::ConfirmBackup)
+            .await?;
+        backup::confirm_backup(
+            &self.backup_source,
+            &self.backup_receipts,
+            request.get_ref(),
+        )
+        .await?;
+        Ok(Response::new(wire::ConfirmBackupResponse {}))
     }
 
     async fn preview_restore(

@@ -28,12 +28,13 @@ use crate::core::apply_context::{
 };
 use crate::core::event::Event;
 use crate::core::format::{
-    FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3, FORMAT_TIME_RESET,
+    FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_LARGE_RESTORES, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3,
+    FORMAT_TIME_RESET,
 };
 use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use crate::issuance::{SERIAL_LENGTH, UnexpiredSerials};
 
-/// Maximum number of denied agents that an epoch records.
+/// Maximum number of denied agents that an epoch records before [`FORMAT_LARGE_RESTORES`].
 pub const EPOCH_DENIED_AGENTS_MAX: usize = 10_000;
 
 /// Maximum number of recipients of an encrypted backup.
@@ -200,6 +201,7 @@ impl State {
         body: &BeginEpoch,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_EPOCHS)?;
+        let body = &self.with_kept_denials(body)?;
         let rebirth = self.check_epoch(context, body)?;
         let log_key = body.log_key.clone().unwrap_or_default();
         let log_verifier = check_log_key(&log_key, self.require_trust_domain()?)?;
@@ -255,6 +257,20 @@ impl State {
         Ok(CommandResult::default())
     }
 
+    fn with_kept_denials(&self, body: &BeginEpoch) -> Decision<BeginEpoch> {
+        let mut body = body.clone();
+        if body.keeps_denied_agents {
+            self.check_format(FORMAT_LARGE_RESTORES)?;
+            let kept = self
+                .epochs
+                .rebirth
+                .iter()
+                .flat_map(|last| &last.denied_agents);
+            body.denied_agents.extend(kept.cloned());
+        }
+        Ok(body)
+    }
+
     /// Writes the epoch's revocations and evictions to the new audit log, so that they can be found if the same backup
     /// is restored again.
     fn record_lost_denials(&mut self, context: &mut ApplyContext<'_>, body: &BeginEpoch) {
@@ -277,7 +293,7 @@ impl State {
         if !bans.is_empty() {
             self.check_format(FORMAT_GUARDS)?;
         }
-        if bans.len() > EPOCH_DENIED_AGENTS_MAX {
+        if bans.len() > self.epoch_denied_agents_max() {
             return Err(CommandRefusal::too_many_denied_agents(
                 EPOCH_DENIED_AGENTS_MAX,
             ));
@@ -305,7 +321,7 @@ impl State {
                 "the epoch has no ground, or too long a one",
             ));
         }
-        if body.denied_agents.len() > EPOCH_DENIED_AGENTS_MAX {
+        if body.denied_agents.len() > self.epoch_denied_agents_max() {
             return Err(CommandRefusal::too_many_denied_agents(
                 EPOCH_DENIED_AGENTS_MAX,
             ));
@@ -532,6 +548,16 @@ impl State {
     pub fn is_explained_by_restore(&self, signed_at: Timestamp, now: Timestamp) -> bool {
         let is_future = signed_at.since(now) > ISSUANCE_CLOCK_SKEW_MAX;
         self.may_predate_epoch(signed_at) || is_future && self.epoch_start().is_some()
+    }
+
+    /// Returns how many bans, and how many evictions, a new epoch can reapply.
+    #[must_use]
+    pub fn epoch_denied_agents_max(&self) -> usize {
+        if self.format_version() >= FORMAT_LARGE_RESTORES {
+            usize::MAX
+        } else {
+            EPOCH_DENIED_AGENTS_MAX
+        }
     }
 
     /// Returns the time of the last completed backup.

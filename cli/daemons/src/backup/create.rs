@@ -12,6 +12,7 @@ use mintmark_client::LocalBoxFuture;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_state::FORMAT_POST_QUANTUM;
@@ -76,15 +77,17 @@ pub fn create<'a>(
         check_server_supports(&keys, &status)?;
         let asked = wire::CreateBackupRequest {
             recipients: recipients.to_vec(),
+            will_confirm: true,
         };
         let call = async |asked| client.create_backup(asked).await;
         let mut pieces = send_with_approval(context, "create a backup", asked, call).await?;
-        let (bar, mut bytes) = (progress(), 0_u64);
+        let (bar, mut bytes, mut receipt) = (progress(), 0_u64, Vec::new());
         loop {
             let piece = pieces.message().await;
             let piece = piece.map_err(|status| Failure::from_status("create a backup", &status))?;
             let Some(piece) = piece else { break };
             bytes = bytes.saturating_add(piece.data.len() as u64);
+            receipt = piece.receipt;
             bar.set_length(piece.total);
             bar.set_position(piece.done);
             new.write(&piece.data)
@@ -93,6 +96,17 @@ pub fn create<'a>(
         }
         new.finish().await.map_err(|error| unwritable(&error))?;
         bar.finish_and_clear();
+        // Servers of release 0.5 and earlier send no receipt.
+        if !receipt.is_empty()
+            && let Err(status) = client
+                .confirm_backup(wire::ConfirmBackupRequest { receipt })
+                .await
+        {
+            print_note(&format!(
+                "the file is complete, but `doctor` and the alerts may not count it as a backup: {}",
+                status.message()
+            ));
+        }
         let (file, pin) = (file.display(), hex::encode(status.trust_domain_key_pin));
         context.output.print_record(&record! {
             "file": file.to_string() => label("written");

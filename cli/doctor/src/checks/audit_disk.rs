@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use mintmark_events::forecast::{
-    is_release_stalled, local_window, retention_period, time_until_full, window_fits,
+    is_release_stalled, local_window, retention_period, time_until_full, total_bytes_per_leaf,
+    window_fits,
 };
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Member, Status};
@@ -44,7 +45,9 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
         let size = |bytes| format!("the audit log uses {}", megabytes(bytes));
         return own_log.map(|log| Finding::ok("audit-log", size(log.bytes)));
     };
-    let daily = growth.leaves_per_day.saturating_mul(growth.bytes_per_leaf);
+    let daily = growth
+        .leaves_per_day
+        .saturating_mul(total_bytes_per_leaf(&growth));
     let settings = status.settings.as_ref();
     let window = settings.and_then(|settings| local_window(settings.keep_local_seconds));
     let window = window.filter(|window| window_fits(&growth, free, *window));
@@ -57,14 +60,23 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
         );
         return Some(Finding::ok("audit-log", what));
     }
+    let subject = if growth.backups.is_some() {
+        "the audit log and its backups grow"
+    } else {
+        "the audit log grows"
+    };
     let what = format!(
-        "the audit log grows by {} a day: the disk will be full in {days} days",
+        "{subject} by {} a day: the disk will be full in {days} days",
         megabytes(daily)
     );
     if days >= HEADROOM_MIN_DAYS {
         return Some(Finding::ok("audit-log", what));
     }
     let finding = Finding::new("audit-log", Severity::Warning, what);
+    if growth.backups.is_some() && window.is_none() {
+        let why = "each backup contains the local log; the server deletes backups early to keep room for its data";
+        return Some(finding.with_reason(why).fix(super::backups::SPACE_ADVICE));
+    }
     let finding = finding.with_reason("a server stops when its disk is full");
     let has_archive = reports(status).any(|one| !one.archive.url.is_empty());
     Some(match window {
@@ -109,7 +121,9 @@ pub(super) fn megabytes(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mintmark_proto::mintmark::cluster::v1::{AuditArchiveHealth, Health, LogGrowth};
+    use mintmark_proto::mintmark::cluster::v1::{
+        AuditArchiveHealth, BackupUsage, Health, LogGrowth,
+    };
     use mintmark_proto::mintmark::state::v1::Settings;
 
     use super::*;
@@ -193,6 +207,44 @@ mod tests {
         let blocked = found(7, "a sink is behind");
         assert!(blocked.what.ends_with("full in 28 days"), "{blocked:?}");
         assert!(blocked.fix.contains("`audit-archive`"), "{blocked:?}");
+    }
+
+    #[test]
+    fn backups_on_the_data_volume_are_part_of_the_forecast() {
+        let growth = |copies| AuditGrowth {
+            leaves_per_day: 1_000_000,
+            bytes_per_leaf: 250,
+            retained_leaves: 4_000_000,
+            backups: Some(BackupUsage {
+                copies,
+                interval_seconds: 3_600,
+                latest_bytes: GB,
+                stored_bytes: 2 * GB,
+                reserved_bytes: 2 * GB,
+            }),
+            ..AuditGrowth::default()
+        };
+        for (copies, days, severity) in [
+            (3, 97, Severity::Ok),
+            (19, 16, Severity::Warning),
+            (200, 4, Severity::Warning),
+        ] {
+            let mut member = Member::default();
+            let health = member.health.get_or_insert_default();
+            (health.disk_free_bytes, health.disk_size_bytes) = (100 * GB, 200 * GB);
+            health.audit_growth = Some(growth(copies));
+            let found = finding(&member, &Status::default()).unwrap();
+            assert!(
+                found.what.ends_with(&format!("full in {days} days")),
+                "{found:?}"
+            );
+            assert_eq!(found.severity, severity);
+            let month = Duration::from_secs(30 * DAY_SECONDS);
+            assert_eq!(
+                window_fits(&growth(copies), 100 * GB, month),
+                severity == Severity::Ok
+            );
+        }
     }
 
     #[test]

@@ -21,6 +21,8 @@ const OPEN_FILES_MIN: u64 = 8_192;
 const WITNESS_ADVICE: &str = "contact the operators of the missing witnesses, or replace them: `mintmark cluster witnesses --policy FILE`";
 /// Maximum age of the latest backup. Clusters that use backups are expected to be backed up weekly.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(8 * 24);
+/// How far a backup's date may be ahead of this machine's clock. Beyond that, its age is unknown.
+const BACKUP_LEAD_MAX: Duration = Duration::from_hours(1);
 
 /// Up to this offset, waiting for the clocks is quicker than a recovery.
 const CLOCK_WAIT_MAX: Duration = Duration::from_mins(10);
@@ -130,6 +132,9 @@ fn backup(status: &Status, now: Timestamp) -> Finding {
     let made = Timestamp::from_unix_millis(status.backed_up_at_ms);
     let what = match status.backed_up_at_ms {
         0 => "there is no backup yet".to_owned(),
+        _ if made.since(now) > BACKUP_LEAD_MAX => {
+            format!("the last backup is dated in the future, at {made}")
+        }
         _ if now.since(made) > BACKUP_AGE_MAX => format!("the last backup was made at {made}"),
         _ => return Finding::ok("backup", format!("the last backup was made at {made}")),
     };
@@ -392,6 +397,10 @@ mod tests {
         );
         assert_eq!(found(|s| s.understood_format = 3), [("upgrade", Info)]);
         assert_eq!(found(|s| s.backed_up_at_ms = 0), [("backup", Warning)]);
+        assert_eq!(
+            found(|s| s.backed_up_at_ms += 30 * 86_400_000),
+            [("backup", Warning)]
+        );
         assert_eq!(
             found(|s| s.backed_up_at_ms = -i64::MAX / 2),
             [("backup", Warning)]

@@ -152,7 +152,9 @@ pub fn full_disk_finding(fix: impl Into<String>) -> Finding {
 
 /// Returns the finding for a problem that a server's background job reported.
 pub fn failed_job_finding(trouble: &Trouble) -> Finding {
-    if let Some(finding) = super::limits::finding(trouble) {
+    if let Some(finding) =
+        super::limits::finding(trouble).or_else(|| super::backups::finding(trouble))
+    {
         return finding;
     }
     if let Some(finding) = super::authorities::upstream_finding(trouble) {
@@ -189,12 +191,6 @@ pub fn failed_job_finding(trouble: &Trouble) -> Finding {
             Severity::Warning,
             "the cluster keeps its entries, and other clusters are not affected; this server may be unable to attest its nodes",
             "check that the cluster's API is up, and repeat the steps from `mintmark kubernetes show NAME` for this server; it retries automatically",
-        ),
-        "backup" => (
-            "backup-failed",
-            Severity::Warning,
-            "losing the disks of all servers would lose all changes since the previous backup",
-            "run `mintmark doctor` on that machine: it shows how to give the server a writable directory",
         ),
         "detection-rules" => (
             "detection rules",

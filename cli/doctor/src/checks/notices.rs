@@ -27,12 +27,9 @@ pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_co
             "the last automatic backup failed: {}",
             status.backup_problem
         );
-        let finding = Finding::new("backup-failed", Severity::Warning, what);
-        findings.push(
-            finding
-                .with_reason("losing the disks of all servers would lose all changes since the previous backup")
-                .fix("make that directory writable for the server, or free space in it: the server retries every minute. Or set `backup.dir` to another directory, and restart the server"),
-        );
+        let fix = "make that directory writable for the server, or free space in it: the server retries every minute. \
+                   Or set `backup.dir` to another directory, and restart the server";
+        findings.push(super::backups::failure(&what, fix));
     }
 }
 

@@ -110,6 +110,7 @@ impl Disk for OsDisk {
         Ok(DiskSpace {
             free_bytes: bytes(found.f_bavail),
             total_bytes: bytes(found.f_blocks),
+            device: std::fs::metadata(path)?.dev(),
         })
     }
 

@@ -311,6 +311,14 @@ impl Disk for SimDisk {
         Ok(())
     }
 
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut platter = self.live()?;
+        platter.file_at(from)?;
+        platter.parent_exists(to)?;
+        platter.rename(from, to)?;
+        platter.perform(to, DiskChange::SyncNames)
+    }
+
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()> {
         let mut platter = self.live()?;
         for folder in platter.missing_folders(path)? {

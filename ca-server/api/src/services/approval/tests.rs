@@ -641,7 +641,10 @@ async fn an_approved_backup_is_given_once() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let backup = |id: Option<&str>| {
         let recipients = vec![RECIPIENT.to_owned()];
-        let asked = CreateBackupRequest { recipients };
+        let asked = CreateBackupRequest {
+            recipients,
+            will_confirm: true,
+        };
         place
             .cluster
             .create_backup(repeating(id, request_with_chain(asked, &grace.chain)))

@@ -1,17 +1,20 @@
 //! RPCs for creating a backup and for resuming service after a restore.
 
+pub mod receipts;
+
 use std::collections::BTreeSet;
 use std::pin::Pin;
 
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, TryStreamExt as _, stream};
 use mintmark_access::Caller;
 use mintmark_access::proposer::Proposer;
 use mintmark_backup::age::{AgeRecipient, check_not_mixed};
-use mintmark_backup::create::{BackupSource, CreateBackupError};
+use mintmark_backup::create::{BackupChunks, BackupSource, CreateBackupError};
 use mintmark_backup::restore::denials::{
     DenialKind, DenialReplayStep, LostDenial, PendingDenials, Remedy, ReplayOutcome, has_entry,
 };
 use mintmark_backup::restore::replay::Replay;
+use mintmark_consensus::COMMAND_LEN_MAX;
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -21,14 +24,16 @@ use mintmark_signer::AuditLogKey;
 use mintmark_state::State;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use self::receipts::BackupReceipts;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 
 /// Maximum number of denials that one request can replay.
 const DENIALS_MAX: usize = 50_000;
+/// Leaves room in the epoch's command for the log key and the actor.
+const EPOCH_DENIALS_BYTES_MAX: usize = COMMAND_LEN_MAX - 16 * 1024;
 
 /// A stream of backup chunks.
 pub type BackupStream = Pin<Box<dyn Stream<Item = Result<wire::BackupChunk, Status>> + Send>>;
@@ -36,6 +41,7 @@ pub type BackupStream = Pin<Box<dyn Stream<Item = Result<wire::BackupChunk, Stat
 pub async fn create_backup(
     guard: &RequestGuard,
     backup_source: &BackupSource,
+    receipts: &BackupReceipts,
     proposer: Proposer,
     request: &wire::CreateBackupRequest,
 ) -> Result<BackupStream, ApiError> {
@@ -48,16 +54,70 @@ pub async fn create_backup(
     });
     let proposer = guard.authorize_once(proposer, asked_for).await?;
     let record_start = |body| async move { guard.propose(proposer, body, None).await.map(drop) };
-    let pieces = backup_source.create(recipients, record_start).await?;
-    let pieces = ReceiverStream::new(pieces).map(|piece| match piece {
-        Ok(piece) => Ok(wire::BackupChunk {
-            data: piece.data,
-            done: piece.bytes_done,
-            total: piece.bytes_total,
-        }),
-        Err(error) => Err(ApiError::from(error).into()),
-    });
-    Ok(Box::pin(pieces))
+    let download = Download {
+        chunks: backup_source
+            .create(recipients.clone(), record_start)
+            .await?,
+        source: backup_source.clone(),
+        recipients,
+        receipts: request.will_confirm.then(|| receipts.clone()),
+        is_complete: false,
+    };
+    let chunks = stream::try_unfold(download, Download::next_chunk);
+    Ok(Box::pin(
+        chunks.map_err(|error| Status::from(ApiError::from(error))),
+    ))
+}
+
+/// A backup in transit to a client.
+struct Download {
+    chunks: BackupChunks,
+    source: BackupSource,
+    recipients: Vec<AgeRecipient>,
+    /// `None` for clients of release 0.5 and earlier, whose backups count once they have been sent.
+    receipts: Option<BackupReceipts>,
+    is_complete: bool,
+}
+
+impl Download {
+    async fn next_chunk(mut self) -> Result<Option<(wire::BackupChunk, Self)>, CreateBackupError> {
+        if self.is_complete {
+            if self.receipts.is_none() {
+                self.source.record_completion(&self.recipients).await?;
+            }
+            return Ok(None);
+        }
+        let chunk = self
+            .chunks
+            .recv()
+            .await
+            .ok_or(CreateBackupError::Interrupted)??;
+        self.is_complete = chunk.is_last;
+        let receipts = self.receipts.as_ref().filter(|_| chunk.is_last);
+        let receipt =
+            receipts.map(|all| all.issue(self.recipients.clone(), &*self.source.host.entropy));
+        let chunk = wire::BackupChunk {
+            data: chunk.data,
+            done: chunk.bytes_done,
+            total: chunk.bytes_total,
+            receipt: receipt.unwrap_or_default(),
+        };
+        Ok(Some((chunk, self)))
+    }
+}
+
+pub async fn confirm_backup(
+    source: &BackupSource,
+    receipts: &BackupReceipts,
+    request: &wire::ConfirmBackupRequest,
+) -> Result<(), ApiError> {
+    let recipients = receipts
+        .redeem(&request.receipt)
+        .ok_or_else(|| ApiError::Refused {
+            kind: Refusal::NotFound,
+            detail: "this server has no unconfirmed backup with that receipt".to_owned(),
+        })?;
+    Ok(source.record_completion(&recipients).await?)
 }
 
 impl From<CreateBackupError> for ApiError {
@@ -71,14 +131,36 @@ impl From<CreateBackupError> for ApiError {
     }
 }
 
-fn check_denial_count(request: &wire::ConfirmRestoreRequest) -> Result<(), ApiError> {
+/// Checks that the command that starts the epoch can hold the bans and evictions, before anything is changed.
+fn check_denial_count(
+    guard: &RequestGuard,
+    request: &wire::ConfirmRestoreRequest,
+) -> Result<(), ApiError> {
     if request.denials.len() > DENIALS_MAX {
         return Err(ApiError::TooLarge {
-            item_name: "the list of denials",
+            item_name: "the list of revocations",
             limit: DENIALS_MAX,
         });
     }
-    Ok(())
+    let (mut pending, now) = (PendingDenials::default(), guard.host.clock.now());
+    for denial in request.denials.iter().cloned().map(LostDenial::from) {
+        guard
+            .consensus
+            .read(|state| pending.replay_step(&denial, state, now));
+    }
+    let epoch = pending.add_to(BeginEpoch::default());
+    let count_max = guard.consensus.read(State::epoch_denied_agents_max);
+    if epoch.bans.len().max(epoch.denied_agents.len()) <= count_max
+        && epoch.encoded_len() <= EPOCH_DENIALS_BYTES_MAX
+    {
+        return Ok(());
+    }
+    Err(ApiError::Refused {
+        kind: Refusal::Limit,
+        detail: "a running cluster cannot reapply this many bans and evictions: stop all servers, and run \
+                 `mintmark cluster recover` on one of them with the same --audit"
+            .to_owned(),
+    })
 }
 
 /// Replays the denials on a copy of the state.
@@ -87,7 +169,7 @@ pub async fn preview_restore(
     caller: &Caller,
     request: wire::ConfirmRestoreRequest,
 ) -> Result<wire::ConfirmRestoreResponse, ApiError> {
-    check_denial_count(&request)?;
+    check_denial_count(guard, &request)?;
     let denials: Vec<_> = request.denials.into_iter().map(LostDenial::from).collect();
     let mut slot = guard.acquire_query_slot(caller).await;
     let state = guard.copy_state(&mut slot).await;
@@ -106,7 +188,7 @@ pub async fn confirm_restore(
     proposer: Proposer,
     request: &wire::ConfirmRestoreRequest,
 ) -> Result<wire::ConfirmRestoreResponse, ApiError> {
-    check_denial_count(request)?;
+    check_denial_count(guard, request)?;
     let Some(hold) = guard.consensus.read(|state| state.issuance_hold().cloned()) else {
         return Err(ApiError::Refused {
             kind: Refusal::Conflict,
@@ -241,6 +323,62 @@ mod tests {
 
     use super::*;
     use crate::testing::{TestServer, proposer};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_downloaded_backup_counts_once_its_client_has_confirmed_it() {
+        for will_confirm in [true, false] {
+            let server = Box::pin(TestServer::issuing(false)).await;
+            let format = FORMAT_NEWEST;
+            server
+                .apply(command::Body::RaiseFormat(RaiseFormat { format }))
+                .await;
+            let counts = || server.consensus.read(State::last_backup_time).is_some();
+            let (source, receipts) = (server.backup_source(), BackupReceipts::default());
+            let key = mintmark_backup::age::AgeIdentity::generate(&*server.host.entropy).unwrap();
+            let request = wire::CreateBackupRequest {
+                recipients: vec![key.recipient().to_string()],
+                will_confirm,
+            };
+            let chunks = create_backup(
+                &server.guard,
+                &source,
+                &receipts,
+                proposer(local_actor()),
+                &request,
+            );
+            let chunks = Box::pin(chunks).await.unwrap();
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            assert!(!counts(), "nothing has been read");
+            let mut chunks: Vec<_> = chunks.try_collect().await.unwrap();
+            assert_eq!(counts(), !will_confirm);
+            let request = wire::ConfirmBackupRequest {
+                receipt: chunks.pop().unwrap().receipt,
+            };
+            for is_valid in [will_confirm, false] {
+                assert_eq!(
+                    confirm_backup(&source, &receipts, &request).await.is_ok(),
+                    is_valid
+                );
+                assert!(counts());
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn evictions_that_exceed_one_command_are_refused_in_advance() {
+        let server = Box::pin(TestServer::issuing(false)).await;
+        let eviction = |n: usize| wire::LostDenial {
+            action: "agent.evict".to_owned(),
+            subject: format!("spiffe://example.org/spire/agent/{n:01000}"),
+            ..wire::LostDenial::default()
+        };
+        for (count, fits) in [(900, true), (1_100, false)] {
+            let request = wire::ConfirmRestoreRequest {
+                denials: (0..count).map(eviction).collect(),
+            };
+            assert_eq!(check_denial_count(&server.guard, &request).is_ok(), fits);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_refused_deletion_is_left_to_the_operator() {

@@ -71,7 +71,12 @@ impl MintmarkAgentService {
             .guard
             .consensus
             .read(|state| state.epoch_start().cloned());
-        let epoch_start = epoch_start.unwrap_or_default();
+        let mut epoch_start = epoch_start.unwrap_or_default();
+        let format = self.guard.consensus.read(State::format_version);
+        let keeps_denied_agents = format >= mintmark_state::FORMAT_LARGE_RESTORES;
+        if keeps_denied_agents {
+            epoch_start.denied_agents.clear();
+        }
         let (log_key, log_key_record, epoch) = self.log_key.generate_for_next_epoch()?;
         let body = BeginEpoch {
             epoch,
@@ -80,6 +85,7 @@ impl MintmarkAgentService {
             log_key: Some(log_key),
             log_key_record: Some(log_key_record),
             denied_agents: epoch_start.denied_agents,
+            keeps_denied_agents,
             revoked_authorities: epoch_start.denied_authorities,
             ..BeginEpoch::default()
         };

@@ -45,19 +45,30 @@ pub(super) fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayS
         None => DenialReplayStep::withdraw(Some(deletion)),
         Some(narrowed) if narrowed == *old => DenialReplayStep::LIST_ONLY,
         Some(narrowed) => {
-            let updates = vec![Update {
-                entry: Some((&narrowed).into()),
-                expected_revision: 0,
-            }];
-            DenialReplayStep::NeedsOperator(vec![
-                (
-                    Remedy::Narrowed,
-                    Body::UpdateEntries(UpdateEntries { updates }),
-                ),
-                (Remedy::Withdrawn, deletion),
-            ])
+            // The state may lack an authority for the new key type, which is no reason to delete the entry.
+            let fallback = RegistrationEntry {
+                key_type: old.key_type,
+                ..narrowed.clone()
+            };
+            let mut attempts = vec![narrowing(&narrowed)];
+            if fallback != narrowed && !fallback.require_post_quantum {
+                attempts.push(narrowing(&fallback));
+            }
+            attempts.push((Remedy::Withdrawn, deletion));
+            DenialReplayStep::NeedsOperator(attempts)
         }
     }
+}
+
+fn narrowing(entry: &RegistrationEntry) -> (Remedy, Body) {
+    let updates = vec![Update {
+        entry: Some(entry.into()),
+        expected_revision: 0,
+    }];
+    (
+        Remedy::Narrowed,
+        Body::UpdateEntries(UpdateEntries { updates }),
+    )
 }
 
 /// Reads the new version of the entry from a format 7 event.
@@ -136,10 +147,12 @@ fn intersection(
         created_at: old.created_at,
         disable_x509_svid_prefetch: old.disable_x509_svid_prefetch,
         jwt_svid_include_jti: old.jwt_svid_include_jti || new.jwt_svid_include_jti,
-        // The requirement is valid only with the key type that accompanies it.
-        key_type: match new.require_post_quantum {
-            true => new.key_type,
-            false => old.key_type,
+        // A key type grants no access, and peers depend on it. A restore keeps the post-quantum requirements of both
+        // versions, so it must also keep the ML-DSA keys of both.
+        key_type: if old.key_type.is_post_quantum() {
+            old.key_type
+        } else {
+            new.key_type
         },
         require_post_quantum: old.require_post_quantum || new.require_post_quantum,
         // The former owner's files no longer declare a moved entry, and would prune it.

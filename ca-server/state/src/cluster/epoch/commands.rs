@@ -13,7 +13,8 @@ use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
 use crate::core::format::{
-    FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3, FORMAT_TIME_RESET, server_format,
+    FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_LARGE_RESTORES, FORMAT_RELEASE_0_3, FORMAT_TIME_RESET,
+    server_format,
 };
 use crate::core::refusals::Decision;
 
@@ -23,6 +24,8 @@ impl ReplicatedCommand for BeginEpoch {
     fn rules(&self) -> Rules<'_> {
         let min_format = if self.reset_time_ms.is_some() {
             FORMAT_TIME_RESET
+        } else if self.keeps_denied_agents {
+            FORMAT_LARGE_RESTORES
         } else if self.bans.is_empty() {
             FORMAT_EPOCHS
         } else {

@@ -256,6 +256,76 @@ fn a_restore_never_drops_the_post_quantum_requirement() {
 }
 
 #[test]
+fn key_types_are_replayed_but_ml_dsa_is_never_given_up() {
+    let mut classical = cluster_in(FORMAT_POST_QUANTUM);
+    classical.create(web());
+    let mut full = classical.clone();
+    enable_post_quantum(&mut full);
+    let with_key = |cluster: &TestCluster, key_type: &str| {
+        let (mut changed, key_type) = (cluster.clone(), key_type.to_owned());
+        update(&mut changed, Entry { key_type, ..web() });
+        changed
+    };
+    let restored_key =
+        |old: &TestCluster, now: &TestCluster| stored_web(&restore(old, now).0).unwrap().key_type;
+    let key_types = ["", "ec-p384", "rsa-2048", "ml-dsa-65"];
+    for before in key_types {
+        let old = with_key(&full, before);
+        for after in key_types {
+            let expected = if before == "ml-dsa-65" { before } else { after };
+            assert_eq!(
+                restored_key(&old, &with_key(&old, after)).as_field(),
+                expected
+            );
+        }
+    }
+    // Without an ML-DSA authority in the backup, the entry keeps its old key type.
+    assert_eq!(
+        restored_key(&classical, &with_key(&full, "ml-dsa-65")).as_field(),
+        ""
+    );
+}
+
+#[test]
+fn any_number_of_evictions_and_bans_survive_a_restore_and_its_renumbering() {
+    let count = mintmark_state::EPOCH_DENIED_AGENTS_MAX + 1;
+    let denial = |action: &str, n: usize| LostDenial {
+        action: action.to_owned(),
+        subject: spiffe_id_text(&format!("/spire/agent/x509pop/{action}{n}")),
+        ..LostDenial::default()
+    };
+    let denials: Vec<_> = (0..count)
+        .flat_map(|n| [denial("agent.evict", n), denial("agent.ban", n)])
+        .collect();
+    let old = cluster_in(FORMAT_POST_QUANTUM);
+    let mut frozen = Replay::in_current_format(old.state.clone(), &denials, old.timestamp());
+    assert!(frozen.begin_epoch(next_epoch(&frozen.state)).is_err());
+    let mut replay =
+        Replay::in_newest_format(old.state.clone(), &denials, old.timestamp()).unwrap();
+    replay.begin_epoch(next_epoch(&replay.state)).unwrap();
+
+    let mut later = Replay::in_current_format(replay.state, &[], old.timestamp());
+    later
+        .begin_epoch(BeginEpoch {
+            keeps_denied_agents: true,
+            ..next_epoch(&later.state)
+        })
+        .unwrap();
+    assert_eq!(
+        later.state.epoch_start().unwrap().denied_agents.len(),
+        count
+    );
+    assert_eq!(
+        later
+            .state
+            .agent_records()
+            .filter(|agent| agent.banned)
+            .count(),
+        count
+    );
+}
+
+#[test]
 fn a_moved_entry_keeps_its_new_owner() {
     let (left, _) = restore_changed_web(mintmark_state::FORMAT_ENTRY_OWNERS, |entry| {
         entry.owner = "shop".to_owned()
