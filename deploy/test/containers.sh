@@ -18,6 +18,7 @@ podman exec m-server-0-server mintmark cluster status
 podman kube down "$pod"
 
 . deploy/test/hsm-container.sh
+. deploy/test/container-restore.sh
 
 # Old versions of netavark let the bridge adopt the lowest MAC address of its ports. When a container starts, the others can then
 # lose their DNS server, which listens on the bridge, until their ARP entries expire. A bridge with an explicit address keeps it.

@@ -1,6 +1,9 @@
 """What can happen to installed servers, and the pages that say what to do then."""
 
 import json
+import shutil
+import unittest
+from pathlib import Path
 
 from installed import Machines, block
 from real import until
@@ -20,6 +23,34 @@ def follow_all(test, package):
         lose_everything(machines)
         until("the agent is back", lambda: any(agent["connected"] for agent in listed(machines, "agent list")))
         test.assertEqual(machines.on("ca3", "cat failed 2>/dev/null || true"), "")
+
+
+def restore_without_a_package(test: unittest.TestCase, binary: Path) -> None:
+    """Backs up to a new disk, and restores on a new machine. Both machines have only the binary."""
+    with Machines("", ["ca1", "ca2"]) as machines:
+        old, new = (Path("/proc", (machines.folder / f"{name}.pid").read_text().strip(), "root") for name in machines.names)
+        for root in (old, new):
+            shutil.copy(binary, root / "usr/local/bin/mintmark")
+        machines.on("ca1", "mintmark init --trust-domain example.org --address ca1.example.org")
+        machines.stands_for["age1…"] = machines.on("ca1", "mintmark backup keygen backup-key.txt -o name").strip()
+        machines.stands_for["/dev/DISK"] = "-t tmpfs -o mode=755 disk"
+        machines.stands_for["--pin PIN"] = f"--pin {listed(machines, 'cluster status')['trust_domain_key_pin']}"
+        sink = block("guides/backup.md", "Copy the backups and the audit log", "[[audit.file]]")
+        settings = block("guides/backup.md", "Back up", "[backup]") + sink.replace("/var/log/mintmark", "/srv")
+        machines.on("ca1", f"cat >>/etc/mintmark/server.toml <<'END'\n{settings}END")
+        machines.on("ca1", block("guides/backup.md", "Use a separate disk", "mkdir"))
+        until("a backup is made", lambda: machines.findings("ca1").get("backup", {}).get("severity") == "ok")
+        warnings = listed(machines, "config check /etc/mintmark/server.toml")["warnings"]
+        [warning] = [one for one in warnings if one["id"] in ("audit sinks", "backup-folder")]
+        machines.on("ca1", warning["fix"])
+        test.assertIn(sink, machines.on("ca1", "cat /etc/mintmark/server.toml"))
+        machines.on("ca1", "mintmark x509 mint --spiffe-id spiffe://example.org/last")
+        machines.on("ca1", "until grep -qs example.org/last /var/log/mintmark/audit.jsonl; do sleep 0.5; done")
+        machines.on("ca1", "systemctl stop mintmark-server; cp /var/lib/mintmark/backups/*.age cluster.age; cp /var/log/mintmark/audit.jsonl .")
+        for name in ("cluster.age", "audit.jsonl", "backup-key.txt"):
+            shutil.copy(old / "root" / name, new / "root")
+        machines.follow("restore.md", ca1="ca2")
+        machines.voters("ca2", 1)
 
 
 def listed(machines, command):

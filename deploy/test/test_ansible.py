@@ -11,7 +11,7 @@ import textwrap
 import tomllib
 import unittest
 
-from installed import DOCS, Machines
+from installed import DOCS, Machines, block
 from real import DEPLOY, MINTMARK, ROOT, installed, require_namespaces, run, until
 
 # The upgrade tests in chaos-tests put release 0.3 here.
@@ -108,6 +108,7 @@ class Role(unittest.TestCase):
         self.upgrade()
         self.replace_a_lost_disk()
         self.join_with_a_tpm()
+        self.back_up_and_restore()
 
     def create(self):
         run("sh", "-c", guide("cp -r").replace("CHECKOUT", str(ROOT)), cwd=self.project)
@@ -207,6 +208,22 @@ class Role(unittest.TestCase):
         self.assertEqual(self.play("--limit", "web1*"), ["web1"])
         self.assertIn(f"spiffe://example.org/spire/agent/tpm/{key}", [one["id"] for one in self.ask("ca1", "agent list")])
         self.assertEqual(self.play("--limit", "web1*"), [])
+
+    def back_up_and_restore(self) -> None:
+        recipient = self.machines.on("ca1", "mintmark backup keygen backup-key.txt -o name").strip()
+        settings = block("guides/backup.md", "Back up", "[backup]").replace("age1…", recipient)
+        self.variables("group_vars/all/config", extra=tomllib.loads(settings))
+        self.assertEqual(self.play("--limit", "ca1*"), ["ca1"])
+        self.machines.on("ca1", "until cp /var/lib/mintmark/backups/*.age cluster.age; do sleep 1; done")
+        self.machines.on("ca1", "mintmark audit tail --from 0 -o json >audit.jsonl")
+        self.machines.stands_for["--pin PIN"] = f"--pin {self.ask('ca1', 'cluster status')['trust_domain_key_pin']}"
+        for name in SERVERS:
+            self.on(name, "systemctl stop mintmark-server && rm -r /var/lib/mintmark/data /var/lib/mintmark/keys")
+        self.on("ca1", "rm -r /etc/mintmark /etc/credstore /var/lib/private/mintmark")
+        self.machines.follow("restore.md", ca1="ca1")
+        self.play("--limit", "!web1*", command=block("runbooks/restore.md", "With Ansible", "ansible-playbook"))
+        self.machines.voters("ca1", 3)
+        self.assertEqual(self.ask("ca2", "cluster status")["cluster_id"], self.cluster_id)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import threading
 import unittest
 
 from real import DEPLOY, MINTMARK, ROOT, installed, require_namespaces, run
-from runbooks import follow_all
+from runbooks import follow_all, restore_without_a_package
 
 IMAGE = "registry.example.org/Mint/Mark"
 
@@ -101,6 +101,10 @@ class Release(unittest.TestCase):
     def test_installed_servers_are_saved_as_the_runbooks_say(self):
         require_namespaces()
         follow_all(self, self.package)
+
+    def test_a_server_without_a_package_is_backed_up_and_restored(self):
+        require_namespaces()
+        restore_without_a_package(self, pathlib.Path(MINTMARK))
 
     def test_a_key_in_the_sources_stops_a_release(self):
         key = self.folder / "key.pem"

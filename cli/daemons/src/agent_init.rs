@@ -28,7 +28,7 @@ use serde::Serialize;
 
 use crate::daemon::{self, RunArgs};
 use crate::init::server_config_file::write_config;
-use crate::service::{RunMode, SetupArgs, StartingDaemon, print_start_instructions};
+use crate::service::{RunMode, SetupArgs, StartingDaemon, prepare_manual_start};
 
 /// Arguments of `mintmark agent init`.
 #[derive(Debug, Args)]
@@ -150,7 +150,7 @@ pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, F
         }
         match run_mode {
             RunMode::WriteFilesOnly => {
-                print_start_instructions(DaemonRole::Agent, &paths.config, context).map(|()| 0)
+                prepare_manual_start(DaemonRole::Agent, &paths.config, context).map(|()| 0)
             }
             RunMode::Foreground => {
                 let mut serving = Box::pin(daemon::run_agent(

@@ -18,6 +18,7 @@ pub mod kek_services;
 mod kubeconfigs;
 mod machine;
 pub mod named_files;
+mod output_paths;
 mod server_file;
 pub mod server_files;
 mod unit_access;

@@ -22,7 +22,7 @@ use mintmark_client::notice::print_note;
 use self::answers::InitAnswers;
 use self::report::InitReport;
 use crate::daemon::{self, RunArgs, ServerCommand};
-use crate::service::{RunMode, StartingDaemon, print_start_instructions};
+use crate::service::{RunMode, StartingDaemon, prepare_manual_start};
 
 pub use self::args::InitArgs;
 
@@ -35,6 +35,7 @@ pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, F
         let paths = installation.server_paths();
         let is_there = context.host.disk.exists(&paths.config).unwrap_or(false);
         let token = token(&args, !is_there, context)?;
+        recreate_linked_state_dir(&paths.state_dir, context)?;
         if is_there {
             let stays = match existing_config::reconcile_existing_config(&args, &paths, context)? {
                 true => "only its join target was updated",
@@ -62,7 +63,7 @@ pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, F
         };
         match run_mode {
             RunMode::WriteFilesOnly => {
-                print_start_instructions(DaemonRole::Server, &paths.config, context).map(|()| 0)
+                prepare_manual_start(DaemonRole::Server, &paths.config, context).map(|()| 0)
             }
             RunMode::Foreground => in_foreground(&report, &paths).await,
             RunMode::Systemd | RunMode::Background => {
@@ -74,6 +75,18 @@ pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, F
             }
         }
     })
+}
+
+/// systemd links the state directory into `/var/lib/private`, and the link can outlive a lost disk.
+fn recreate_linked_state_dir(link: &std::path::Path, context: &Context) -> Result<(), Failure> {
+    let disk = &*context.host.disk;
+    match (disk.exists(link), disk.link_target(link)) {
+        (Ok(false), Ok(Some(target))) if target.starts_with("private") => {
+            context.make_directory(&link.with_file_name("private"), 0o700)?;
+            context.make_directory(&link.with_file_name(target), 0o700)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Reads the join token. It is optional if a configuration exists, since the server may already have joined.

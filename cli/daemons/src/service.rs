@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::exit_message::read_exit_message;
 use mintmark_cli_common::record;
 use mintmark_client::connect::socket_channel;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::DaemonPaths;
+use mintmark_client::notice::print_note;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::service_manager::is_booted_with_systemd;
 use tokio::time::Instant;
@@ -131,12 +132,36 @@ pub fn systemd_read_write_paths() -> Vec<PathBuf> {
     folders.map(PathBuf::from).collect()
 }
 
-/// Prints instructions for starting a daemon whose files were written without starting it.
-pub fn print_start_instructions(
+/// Installs the unit, unless a package provides it.
+fn install_unit(role: DaemonRole, context: &Context) -> Result<(), Failure> {
+    let (disk, unit) = (&*context.host.disk, role.systemd_unit());
+    let mut folders = PACKAGED_UNITS.iter().map(Path::new);
+    if !folders.any(|folder| disk.exists(&folder.join(unit)).unwrap_or(false)) {
+        context.write(
+            &Path::new(ADMIN_UNIT_DIR).join(unit),
+            unit_text(role),
+            0o644,
+        )?;
+    }
+    systemctl(&["daemon-reload"])
+}
+
+/// Prints the command that starts a daemon, and installs the unit that this command needs if there is none.
+pub fn prepare_manual_start(
     role: DaemonRole,
     config: &Path,
     context: &Context,
 ) -> Result<(), Failure> {
+    if is_systemd_service(config) && systemctl(&["cat", role.systemd_unit()]).is_err() {
+        install_unit(role, context)?;
+        if let Err(failure) = check_program() {
+            print_note(&format!(
+                "{}: copy it to /usr/local/bin before you start the {}",
+                failure.message(),
+                role.name()
+            ));
+        }
+    }
     context.output.print_record(&record! {
         "configuration": config.display().to_string() => label("configuration");
         "start": role.start_command(config) => label("start it");
@@ -190,16 +215,11 @@ impl<'a> StartingDaemon<'a> {
         Ok(service)
     }
 
-    /// Installs the unit unless a package already provides it, enables it at boot, and starts it if `start` is set.
+    /// Installs the unit, enables it at boot, and starts it if `start` is set.
     fn enable(&self, start: bool) -> Result<(), Failure> {
         check_program()?;
-        let (disk, unit) = (&*self.context.host.disk, self.role.systemd_unit());
-        let mut folders = PACKAGED_UNITS.iter().map(Path::new);
-        if !folders.any(|folder| disk.exists(&folder.join(unit)).unwrap_or(false)) {
-            let own = Path::new(ADMIN_UNIT_DIR).join(unit);
-            self.context.write(&own, unit_text(self.role), 0o644)?;
-        }
-        systemctl(&["daemon-reload"])?;
+        install_unit(self.role, self.context)?;
+        let unit = self.role.systemd_unit();
         systemctl(&["enable", "--quiet", unit])?;
         if start {
             systemctl(&["start", "--no-block", unit])?;

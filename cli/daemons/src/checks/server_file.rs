@@ -7,8 +7,7 @@ use ca_server::app::was_admitted;
 use ca_server::config::Config;
 use ca_server::config::checked::{JoinConfig, JoinSecret};
 use ca_server::config::limits::{CONNECTIONS, HANDSHAKES};
-use ca_server::config::sinks::SinkTarget;
-use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
+use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_client::shell::{quote, quote_path};
 use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::config::ConfigFormat;
@@ -16,7 +15,6 @@ use mintmark_runtime::disk::Disk;
 use mintmark_signer::kek::{KekSource, PassphraseSource};
 
 use super::kek_services;
-use crate::service::systemd_read_write_paths;
 
 /// The minimum connection limit for even a small fleet, since an agent holds several connections while renewing its
 /// SVID.
@@ -36,8 +34,7 @@ pub fn check_server_config(config: &Config, path: &Path, disk: &dyn Disk) -> Vec
     findings.extend(super::google_azure::roots(config, disk));
     findings.extend(own_secrets(config, disk));
     findings.extend(audit_sinks(config, disk));
-    findings.extend(sink_folders(config, disk));
-    findings.extend(backup_folder(config, path, disk));
+    findings.extend(super::output_paths::findings(config, path, disk));
     findings.extend(backup_key(config));
     let named = findings.into_iter().map(|one| one.about(&config.name));
     named.collect()
@@ -293,85 +290,12 @@ fn audit_sinks(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     doubtful.collect()
 }
 
-/// Checks that the directories of file sinks exist.
-fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
-    let folders = config.sinks.iter().filter_map(|sink| match &sink.target {
-        SinkTarget::File(path) => path.parent(),
-        _ => None,
-    });
-    let missing = folders.filter(|folder| !disk.exists(folder).unwrap_or(true));
-    let finding = |folder: &Path| {
-        let (folder, data) = (folder.display(), config.data_dir.display());
-        let what = format!("the audit sink directory {folder} is missing");
-        // The directory must be owned by the server's user, which is the owner of the data directory.
-        Finding::new("audit sinks", Severity::Warning, what)
-            .with_reason(
-                "events are not written to that sink; none are lost, because the server resumes the export later",
-            )
-            .fix(format!(
-                "install -d -m 700 -o $(stat -c %u {data}) {folder}"
-            ))
-    };
-    missing.map(finding).collect()
-}
-
 fn backup_key(config: &Config) -> Option<Finding> {
     let mut recipients = config.backup.as_ref()?.recipients.iter();
     let is_classical = recipients.any(|one| !one.is_post_quantum());
     is_classical.then(|| {
         Finding::classical_backup_key("`backup.recipients` lists a classical (X25519) key")
     })
-}
-
-/// Checks that the backup directory is writable. The server runs even if it is not.
-fn backup_folder(config: &Config, path: &Path, disk: &dyn Disk) -> Option<Finding> {
-    let folder = &config.backup.as_ref()?.dir;
-    let state = config.data_dir.parent()?;
-    let is_refused = if is_systemd_service(path) {
-        // The systemd unit mounts everything else read-only.
-        let mut open = systemd_read_write_paths()
-            .into_iter()
-            .chain([state.to_owned()]);
-        !open.any(|open| folder.starts_with(open)) || belongs_to_others(folder, config, disk)
-    } else {
-        belongs_to_others(folder, config, disk)
-    };
-    if !is_refused {
-        return None;
-    }
-    let (old, new) = (folder.display(), state.join("backups"));
-    let (new, file) = (new.display(), path.display());
-    let restart = match is_systemd_service(path) {
-        true => format!("&& {}", DaemonRole::Server.start_command(path)),
-        false => "# then start the server again".to_owned(),
-    };
-    let what = format!("the server cannot write its backups to {old}");
-    let finding = Finding::new("backup-folder", Severity::Warning, what);
-    Some(
-        finding
-            .with_reason("no automatic backups are created")
-            .fix(format!("sed -i 's|{old}|{new}|' {file} {restart}")),
-    )
-}
-
-/// Returns true if the server's user cannot write to `folder`, or to its nearest existing ancestor.
-fn belongs_to_others(folder: &Path, config: &Config, disk: &dyn Disk) -> bool {
-    let mut there = folder.ancestors();
-    let there = there.find(|folder| disk.exists(folder).unwrap_or(false));
-    let found =
-        there.and_then(|there| Some((disk.owner(there).ok()?, disk.permission_bits(there).ok()?)));
-    // The server's user is unknown before the first start.
-    let (Some((owner, mode)), Ok(server)) = (found, disk.owner(&config.data_dir)) else {
-        return false;
-    };
-    let may_write = if owner.uid == server.uid {
-        mode & 0o200 != 0
-    } else if owner.gid == server.gid {
-        mode & 0o020 != 0
-    } else {
-        mode & 0o002 != 0
-    };
-    server.uid != 0 && !may_write
 }
 
 fn address(config: &Config) -> Finding {
@@ -394,8 +318,6 @@ fn address(config: &Config) -> Finding {
 #[cfg(test)]
 mod tests {
     use ca_server::config::RawConfig;
-    use mintmark_backup::age::AgeIdentity;
-    use mintmark_identity::entropy::SystemEntropy;
     use mintmark_runtime::config::parse;
     use mintmark_runtime::disk::{MODE_PUBLIC, MODE_SECRET, OsDisk};
 
@@ -472,36 +394,6 @@ mod tests {
             assert!(path.is_absolute());
             assert!(found.fix.contains(&quote_path(&path)), "{}", found.fix);
         }
-    }
-
-    #[test]
-    #[ignore = "needs root: run `.ci/full privileged`"]
-    fn a_folder_for_back_ups_that_the_servers_user_cannot_write_to_is_named() {
-        assert!(nix::unistd::geteuid().is_root(), "run this test as root");
-        let folder = tempfile::tempdir().unwrap();
-        let state = folder.path().join("state");
-        OsDisk.create_dir_all(&state.join("data"), 0o700).unwrap();
-        let service = mintmark_runtime::disk::FileOwner {
-            uid: 62_000,
-            gid: 62_000,
-        };
-        OsDisk.change_owner(&state, service).unwrap();
-        let file = folder.path().join("server.toml");
-        let recipient = AgeIdentity::generate(&SystemEntropy).unwrap().recipient();
-        let found = |backups: &Path| {
-            let text = format!(
-                "trust_domain = \"example.org\"\ndata_dir = \"{}\"\nlisten.api = \"127.0.0.1:1\"\n\
-                 listen.peer = \"127.0.0.1:2\"\n[backup]\ndir = \"{}\"\n\
-                 recipients = [\"{recipient}\"]\n",
-                state.join("data").display(),
-                backups.display()
-            );
-            let raw: RawConfig = parse(&text, ConfigFormat::Toml, &file).unwrap();
-            backup_folder(&raw.check(&|_| None).unwrap(), &file, &OsDisk)
-        };
-        let refused = found(&folder.path().join("backups/mintmark")).unwrap();
-        let advised = refused.fix.split('|').nth(2).unwrap();
-        assert_eq!(found(Path::new(advised)), None, "{refused:?}");
     }
 
     #[test]
