@@ -419,7 +419,13 @@ async fn read_later_log(
         events => events?,
     };
     let own_part = log.parts().last().map_or(0, |part| part.first)..events.size();
-    let first = events.first_after(state, own_part).await?;
+    // A log that continues this very state is newer even if its epoch set the time back.
+    let (size, root) = (state.audit_size(), state.audit_root());
+    let first = if size < events.size() && matches!(events.extends(size, &root).await, Ok(true)) {
+        size.max(own_part.start)
+    } else {
+        events.first_after(state, own_part).await?
+    };
     if first == events.size() {
         return Ok(None);
     }

@@ -244,3 +244,29 @@ async fn a_replica_without_the_newest_bundle_is_read_up_to_the_previous_checkpoi
     assert_eq!(denials(&read.period), ["agent.ban a"]);
     assert!(read.warnings.concat().contains("from event 800"));
 }
+
+#[tokio::test]
+async fn a_future_dated_backup_gets_the_denials_after_the_time_was_reset() {
+    let mut backup = TestCluster::with_governance();
+    backup.sleep(HOUR);
+    backup.join(&format!("{AGENTS}b"), &[]);
+    let (store, mut reset) = (archive(&backup), backup.clone());
+    reset.sleep(-HOUR);
+    let mut epoch = next_epoch(&reset.state);
+    epoch.only_server = Some(server(reset.state.first_server_id(epoch.epoch), "one"));
+    epoch.reset_time_ms = Some(reset.now);
+    reset.accept(local_actor(), Body::BeginEpoch(epoch));
+    ban(&mut reset, "a");
+    upload(&store, &reset, 8);
+    // `upload` does not record which log this one follows.
+    let choice = LogChoice {
+        included: &[reset.state.audit_log_name().to_owned()],
+        ..LogChoice::default()
+    };
+    let store: Arc<dyn ObjectStore> = store;
+    let period = read_archive(&store, &backup.state, choice)
+        .await
+        .unwrap()
+        .period;
+    assert_eq!(denials(&period), ["agent.ban a"]);
+}
