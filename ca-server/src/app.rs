@@ -17,6 +17,7 @@ mod kek;
 mod listeners;
 pub(crate) mod own_svid_renewal;
 mod peer_credentials;
+mod peer_key_retention;
 mod peer_tls;
 mod process;
 mod server_pod;

@@ -24,6 +24,7 @@ use mintmark_runtime::disk::{Disk, DiskLock, MODE_DIRECTORY, MODE_SECRET};
 use serde::{Deserialize, Serialize};
 
 use super::error::StartError;
+use super::peer_key_retention::{self, KEY_LIST_FILE, RENEWED_KEY_PREFIX};
 use super::peer_tls::PeerCredentials;
 use crate::config::Config;
 
@@ -31,8 +32,6 @@ const FORMAT: u32 = 1;
 const LOCK_FILE: &str = "server.lock";
 const IDENTITY_FILE: &str = "server.json";
 const PEER_KEY_FILE: &str = "peer.key";
-/// Followed by the SHA-256 of the public key.
-const RENEWED_KEY_PREFIX: &str = "peer.key.";
 const VAULT_FILE: &str = "vault.key";
 const RAFT_FOLDER: &str = "raft";
 
@@ -167,6 +166,7 @@ pub fn delete_former_membership(
     renewed.retain(|name| name.starts_with(RENEWED_KEY_PREFIX));
     let keys = [
         PEER_KEY_FILE,
+        KEY_LIST_FILE,
         VAULT_FILE,
         "vault.key.staged",
         "vault.key.migrated",
@@ -437,6 +437,14 @@ impl IdentityFiles {
             &self.renewed_key_file(key.verified_csr().public_key_spki()),
             key,
         )
+    }
+
+    /// A failure is only logged, because the next renewal deletes the same keys.
+    pub(super) fn prune_peer_keys(&self, current: &PeerKey) {
+        let current = self.renewed_key_file(current.verified_csr().public_key_spki());
+        if let Err(error) = peer_key_retention::prune(&*self.disk, &self.keys, &current) {
+            tracing::warn!(%error, "cannot delete old peer keys");
+        }
     }
 
     fn renewed_key_file(&self, spki: &[u8]) -> PathBuf {

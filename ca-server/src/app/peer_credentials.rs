@@ -162,7 +162,9 @@ impl PeerCredentialsJob {
         let saved = wanted.clone();
         let key = self.on_disk(move |files| {
             let key = files.peer_key_for(&saved.certificate)?;
-            files.save_peer_credentials(&saved).map(|()| key)
+            files.save_peer_credentials(&saved)?;
+            files.prune_peer_keys(&key);
+            Ok(key)
         });
         let (private_key, _) = key.await?.into_parts();
         self.peers.set_credentials(wanted, private_key)?;
