@@ -230,13 +230,17 @@ groups:
           summary: "A secret in {{ $labels.job }} should have been rotated {{ $value | humanizeDuration }} ago"
           description: "`mintmark secret list --overdue` shows the secret and its owner. Store a new value with `mintmark secret rotate NAME`."
 
+      # The margin allows for node turnover. The last hour's maximum keeps a loss visible after the nodes have departed, and
+      # the number of records caps it after evictions. Servers before 0.6 export only that number.
       - alert: MintmarkAgentsMissing
-        expr: max by (job) (mintmark_attested_agents) > sum by (job) (mintmark_agent_push_streams)
+        expr: >-
+          max by (job) (max_over_time(mintmark_expected_agents[1h]) < mintmark_streaming_agents or mintmark_streaming_agents)
+          > 1.1 * sum by (job) (mintmark_agent_push_streams) + 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Only some of the {{ $value }} agents of {{ $labels.job }} are connected"
-          description: "`mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent delete ID`."
+          description: "Many nodes disconnected within a short time. `mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down. If they were retired, this alert ends an hour after their SVIDs expire."
 
       - alert: MintmarkAllAgentsMissing
         expr: max by (job) (mintmark_streaming_agents) > 0 unless sum by (job) (mintmark_agent_push_streams) > 0

@@ -264,10 +264,10 @@ tests:
   - name: agents count as connected wherever they are connected
     interval: 1m
     input_series:
-      - {series: 'mintmark_attested_agents{job="a", instance="ca1"}', values: '5x40'}
-      - {series: 'mintmark_attested_agents{job="a", instance="ca2"}', values: '5x40'}
+      - {series: 'mintmark_streaming_agents{job="a", instance="ca1"}', values: '5x40'}
+      - {series: 'mintmark_streaming_agents{job="a", instance="ca2"}', values: '5x40'}
       - {series: 'mintmark_agent_push_streams{job="a", instance="ca1"}', values: '3x40'}
-      - {series: 'mintmark_agent_push_streams{job="a", instance="ca2"}', values: '2x9 1x30'}
+      - {series: 'mintmark_agent_push_streams{job="a", instance="ca2"}', values: '2x9 0x30'}
     alert_rule_test:
       - {eval_time: 9m, alertname: MintmarkAgentsMissing}
       - eval_time: 30m
@@ -276,7 +276,24 @@ tests:
           - exp_labels: {severity: warning, job: a}
             exp_annotations:
               summary: Only some of the 5 agents of a are connected
-              description: "`mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent delete ID`."
+              description: "Many nodes disconnected within a short time. `mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down. If they were retired, this alert ends an hour after their SVIDs expire."
+
+  - name: turnover is quiet, and a sudden loss alerts until an hour after the nodes have departed
+    interval: 1m
+    input_series:
+      - {series: 'mintmark_streaming_agents{job="a", instance="ca1"}', values: '3300x240'}
+      - {series: 'mintmark_expected_agents{job="a", instance="ca1"}', values: '104x120 73x119'}
+      - {series: 'mintmark_agent_push_streams{job="a", instance="ca1"}', values: '100x75 70x164'}
+    alert_rule_test:
+      - {eval_time: 75m, alertname: MintmarkAgentsMissing}
+      - eval_time: 170m
+        alertname: MintmarkAgentsMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations:
+              summary: Only some of the 104 agents of a are connected
+              description: "Many nodes disconnected within a short time. `mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down. If they were retired, this alert ends an hour after their SVIDs expire."
+      - {eval_time: 185m, alertname: MintmarkAgentsMissing}
 
   - name: a cluster without a single connected agent is critical, unless its agents keep no stream
     interval: 1m

@@ -69,8 +69,9 @@ pub enum FatalAgentError {
     Banned { agent_id: String },
     /// The agent was evicted, and its join token cannot be reused.
     #[error(
-        "{}: the trust domain has evicted the agent {agent_id}; it needs a new join token to attest again. On a \
-         cloud VM, restart the agent to see the command that readmits it",
+        "{}: the trust domain has evicted the agent {agent_id}, or its record expired after more than 30 days \
+         offline; it needs a new join token to attest again. On a cloud VM, restart the agent to see the command \
+         that readmits it",
         code::AGENT_EVICTED
     )]
     Evicted { agent_id: String },

@@ -170,6 +170,12 @@ impl<'a> ScopedState<'a> {
         node.filter(|_| self.shows_agent(id))
     }
 
+    /// Returns true if the agent is visible, and its node has departed.
+    #[must_use]
+    pub fn is_departed_agent(&self, id: &SpiffeId) -> bool {
+        self.state.is_departed_agent(id) && self.agent(id).is_some()
+    }
+
     /// Scans `count` agents, starting after `after`. Returns the visible agents, and a cursor if there may be more.
     #[must_use]
     pub fn next_agents(

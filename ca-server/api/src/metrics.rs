@@ -99,6 +99,8 @@ pub struct Metrics {
     entries: Gauge,
     attested_agents: Gauge,
     streaming_agents: Gauge,
+    expected_agents: Gauge,
+    departed_agents: Gauge,
     push_streams: Gauge,
     /// Work done for push streams.
     pub fanout: FanoutMetrics,
@@ -157,6 +159,9 @@ pub struct GaugeReadings {
     pub attested_agents: usize,
     /// Agents that are expected to hold a push stream.
     pub streaming_agents: usize,
+    /// Streaming agents that have not departed.
+    pub expected_agents: usize,
+    pub departed_agents: usize,
     /// Open push streams on this server.
     pub push_streams: usize,
     /// Kind, state and expiry (Unix seconds) of each authority in the bundle.
@@ -235,6 +240,8 @@ impl Metrics {
             entries: Gauge::default(),
             attested_agents: Gauge::default(),
             streaming_agents: Gauge::default(),
+            expected_agents: Gauge::default(),
+            departed_agents: Gauge::default(),
             push_streams: Gauge::default(),
             fanout: FanoutMetrics::default(),
             ca_expiry: Family::default(),
@@ -329,6 +336,10 @@ self.scheduled_backups.register(registry);
             );
             let help = "Attested agents that are expected to keep a stream open to a server";
             registry.register("streaming_agents", help, self.streaming_agents.clone());
+            let help = "Streaming agents that have not departed";
+            registry.register("expected_agents", help, self.expected_agents.clone());
+            let help = "Attested agents that are not banned and whose SVID has expired";
+            registry.register("departed_agents", help, self.departed_agents.clone());
             let help = "Push streams open on this server";
             registry.register("agent_push_streams", help, self.push_streams.clone());
             self.fanout.register(registry);
@@ -509,6 +520,8 @@ self.scheduled_backups.register(registry);
         self.entries.set(number(readings.entries));
         self.attested_agents.set(number(readings.attested_agents));
         self.streaming_agents.set(number(readings.streaming_agents));
+        self.expected_agents.set(number(readings.expected_agents));
+        self.departed_agents.set(number(readings.departed_agents));
         self.push_streams.set(number(readings.push_streams));
         self.ca_expiry.clear();
         for (authority, state, end) in readings.authority_expiries.iter().copied() {

@@ -97,14 +97,18 @@ impl<'a> Touched<'a> {
         }
     }
 
-    fn add_agent(&mut self, state: &'a State, id: &'a SpiffeId, before: Option<&'a Selectors>) {
+    fn add_parents_of(
+        &mut self,
+        state: &'a State,
+        id: &'a SpiffeId,
+        before: Option<&'a Selectors>,
+    ) {
         let graph = state.entry_graph();
         let selectors = before.into_iter().chain(graph.selectors_of(id));
         let aliases = selectors.flat_map(|selectors| graph.aliases_of(selectors));
         let entries = aliases.chain(graph.links_under(id));
         self.identities
             .extend(entries.map(|entry| &entry.spiffe_id));
-        self.add_names_of(state, id);
     }
 }
 
@@ -132,7 +136,11 @@ pub fn affected_agents(
             LoggedChange::Agent {
                 id,
                 selectors_before,
-            } => touched.add_agent(state, id, selectors_before.as_ref()),
+            } => {
+                touched.add_parents_of(state, id, selectors_before.as_ref());
+                touched.add_names_of(state, id);
+            }
+            LoggedChange::Presence { id, .. } => touched.add_parents_of(state, id, None),
         }
     }
     for update in state.change_log().svid_updates_since(position)? {
@@ -213,7 +221,7 @@ fn add_agents_under<'a>(
     while let Some(parent) = parents.pop() {
         affected.visited = affected.visited.saturating_add(1);
         let sole_holder = {
-            let holders = graph.agents_under(parent);
+            let holders = graph.present_agents_under(parent);
             let mut others = holders.filter(|agent| !affected.agents.contains_key(agent));
             others
                 .next()

@@ -53,7 +53,7 @@ impl EntryCursor {
 pub struct AuthorizedEntry {
     /// The current version.
     pub entry: Arc<RegistrationEntry>,
-    /// Whether the entry's parent is shared with another agent that is not banned.
+    /// Whether the entry's parent is shared with another agent that is neither banned nor departed.
     pub is_shared: bool,
 }
 
@@ -222,7 +222,10 @@ fn with_sharing<'a>(
     parents: BTreeSet<&'a SpiffeId>,
 ) -> Parents<'a> {
     let is_shared = |parent: &'a SpiffeId| {
-        parent != agent && graph.agents_under(parent).any(|other| other != agent)
+        parent != agent
+            && graph
+                .present_agents_under(parent)
+                .any(|other| other != agent)
     };
     parents.into_iter().map(|id| (id, is_shared(id))).collect()
 }

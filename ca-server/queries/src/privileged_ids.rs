@@ -64,6 +64,7 @@ pub fn may_outdate_privileged_ids(
             LoggedChange::Entry { id, before, .. } => {
                 before.as_deref().is_some_and(matters) || state.entry(id).is_some_and(matters)
             }
+            LoggedChange::Presence { .. } => false,
             // The SVID that an agent attests with grants access to the agent's node aliases.
             LoggedChange::Agent {
                 id,

@@ -21,7 +21,7 @@ const PLANNING_PAUSE_PER_AGENT: Duration = Duration::from_micros(50);
 
 /// Returns how long it takes a new bundle to reach the connected agents: a millisecond each, and at least two seconds.
 pub(crate) fn bundle_delivery_time(state: &State) -> Duration {
-    Duration::from_millis(state.agent_records().len().max(2_000) as u64)
+    Duration::from_millis(state.present_agent_count().all.max(2_000) as u64)
 }
 
 /// Returns how long the rotation job rests while it waits for agents. It never rests while issuance waits for it.
@@ -37,7 +37,7 @@ pub fn planning_pause(state: &State) -> Duration {
             _ => {}
         }
     }
-    let agents = u32::try_from(state.agent_records().len()).unwrap_or(u32::MAX);
+    let agents = u32::try_from(state.present_agent_count().all).unwrap_or(u32::MAX);
     PLANNING_PAUSE_PER_AGENT.saturating_mul(if waits_for_agents { agents } else { 0 })
 }
 

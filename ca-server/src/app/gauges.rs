@@ -77,7 +77,10 @@ impl GaugeSampler {
         self.consensus.read(|state| {
             readings.cluster_time_ahead = state.last_command_time().since(now);
             readings.entries = state.entry_count();
-            readings.attested_agents = state.agent_records().filter(|one| !one.banned).count();
+            let (present, departed) = (state.present_agent_count(), state.departed_agent_count());
+            readings.attested_agents = present.all.saturating_add(departed.all);
+            readings.departed_agents = departed.all;
+            readings.expected_agents = present.streaming;
             readings.streaming_agents = state.streaming_agent_count();
             readings.bundle_sequence = state.bundle_sequence();
             let others = || state.federated_domains();

@@ -7,6 +7,8 @@
 //! Evidence is verified before the command is proposed.
 
 mod commands;
+pub(crate) mod departures;
+pub(crate) mod downtime;
 pub(crate) mod evictions;
 pub(crate) mod instances;
 pub(crate) mod join_tokens;
@@ -39,6 +41,7 @@ pub(crate) use mintmark_records::join_token::{
     JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX, join_token_hash,
 };
 
+use self::departures::Departures;
 use self::instances::instance_name;
 use self::machines::machine_name;
 use self::tpm_enrolments::TPM_METHOD;
@@ -103,6 +106,7 @@ pub(crate) struct AttestedAgents {
     by_cluster: SortedMultimap<String, SpiffeId>,
     /// Join token agents, keyed by token hash. Entries in this index outlive the token.
     by_token: BTreeMap<[u8; 32], SpiffeId>,
+    departures: Departures,
 }
 
 impl AttestedAgents {
@@ -115,8 +119,17 @@ impl AttestedAgents {
         self.get(id).filter(|node| !node.record.banned)
     }
 
-    fn get_mut(&mut self, id: &SpiffeId) -> Option<&mut AttestedNode> {
-        self.by_id.get_mut(id).map(|node| &mut node.record)
+    /// Changes a record and returns it. Use [`Self::put`] to change its selectors or instance.
+    fn update(
+        &mut self,
+        id: &SpiffeId,
+        change: impl FnOnce(&mut AttestedNode),
+    ) -> Option<&AttestedNode> {
+        let record = &mut self.by_id.get_mut(id)?.record;
+        self.departures.remove(id, record);
+        change(record);
+        self.departures.insert(id, record);
+        Some(record)
     }
 
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&SpiffeId, &AttestedAgent)> {
@@ -176,11 +189,13 @@ impl AttestedAgents {
         if let Some(name) = cluster_of_agent(&id) {
             self.by_cluster.insert(&name.to_owned(), &id);
         }
+        self.departures.insert(&id, &node.record);
         self.by_id.insert(id, node);
     }
 
     fn remove(&mut self, id: &SpiffeId) -> Option<AttestedAgent> {
         let node = self.by_id.remove(id)?;
+        self.departures.remove(id, &node.record);
         if let Some(token) = join_token_hash(id) {
             self.by_token.remove(&token);
         }
@@ -201,6 +216,8 @@ impl AttestedAgents {
 
     pub(crate) fn decode(snapshot: &Snapshot) -> Result<Self, SnapshotError> {
         let mut decoded = Self::default();
+        let now = Timestamp::from_unix_millis(snapshot.command_time_ms);
+        decoded.departures.set_time(now);
         for record in &snapshot.nodes {
             let id = SpiffeId::parse(&record.agent_id);
             let selectors = selectors_from_state("selectors", &record.selectors);
@@ -242,9 +259,7 @@ impl AttestedAgents {
     }
 
     pub(crate) fn promote_pending_svid(&mut self, agent: &SpiffeId) {
-        if let Some(record) = self.get_mut(agent) {
-            promote_pending_svid(record);
-        }
+        self.update(agent, promote_pending_svid);
     }
 
     /// Records an SVID issued to an agent. The first becomes current at once, and later ones are pending.
@@ -255,20 +270,19 @@ impl AttestedAgents {
         is_first: bool,
         now: Timestamp,
     ) {
-        let Some(record) = self.get_mut(agent) else {
-            return;
-        };
-        if is_first {
-            record.current_serial.clone_from(&intent.serial);
-            record.pending_key_spki_sha256.clear();
-        } else {
-            record.pending_serial.clone_from(&intent.serial);
-            record
-                .pending_key_spki_sha256
-                .clone_from(&intent.spki_sha256);
-        }
-        record.svid_not_after_ms = record.svid_not_after_ms.max(intent.not_after_ms);
-        record.last_issued_at_ms = now.unix_millis();
+        self.update(agent, |record| {
+            if is_first {
+                record.current_serial.clone_from(&intent.serial);
+                record.pending_key_spki_sha256.clear();
+            } else {
+                record.pending_serial.clone_from(&intent.serial);
+                record
+                    .pending_key_spki_sha256
+                    .clone_from(&intent.spki_sha256);
+            }
+            record.svid_not_after_ms = record.svid_not_after_ms.max(intent.not_after_ms);
+            record.last_issued_at_ms = now.unix_millis();
+        });
     }
 
     /// Returns true if the text is the ID of an agent that has joined, or one of its node selectors.
@@ -423,7 +437,7 @@ impl State {
             return Err(CommandRefusal::not_the_last_key(agent));
         }
         let last_seen = record.last_issued_at_ms.max(record.attested_at_ms);
-        if now.since(Timestamp::from_unix_millis(last_seen)) > RESUME_OFFLINE_MAX {
+        if Timestamp::from_unix_millis(last_seen) < self.resume_cutoff(now) {
             return Err(CommandRefusal::agent_silent(agent));
         }
         Ok((agent, proven))
@@ -442,13 +456,13 @@ impl State {
             body.new_key_spki_sha256.clone()
         };
         let mut result = CommandResult::default();
-        if let Some(record) = self.nodes.get_mut(&agent) {
+        self.nodes.update(&agent, |record| {
             record.key_spki_sha256 = proven.to_vec();
             record.pending_key_spki_sha256 = pending;
             record.current_serial.clear();
             record.pending_serial.clear();
             result.node = Some(record.clone());
-        }
+        });
         let leaf = Leaf {
             action: "agent.resume".to_owned(),
             subject: body.agent_id.clone(),
@@ -488,11 +502,12 @@ impl State {
         reason: &str,
     ) -> Option<AttestedNode> {
         self.log_agent_change(agent, None);
-        let record = self.nodes.get_mut(agent)?;
-        record.banned = true;
-        record.current_serial.clear();
-        record.pending_serial.clear();
-        let record = record.clone();
+        let record = self.nodes.update(agent, |record| {
+            record.banned = true;
+            record.current_serial.clear();
+            record.pending_serial.clear();
+        });
+        let record = record?.clone();
         // Otherwise the agent could attest again with its join token.
         self.tokens.expire_for_agent(agent, context.now);
         let leaf = Leaf {
@@ -550,15 +565,26 @@ impl State {
             ..leaf_with_subject(context, "agent.evict", agent.to_string())
         };
         self.append_leaf(context, leaf);
-        self.delete_token_aliases(context, &agent, "agent.evict");
-        self.tokens.expire_for_agent(&agent, context.now);
-        self.log_agent_change(&agent, None);
-        let node = self.nodes.remove(&agent).map(|node| node.record);
+        let node = self.delete_agent_record(context, &agent, "agent.evict");
         self.deny_agent_readmission(&agent, context.now);
-        if self.format_version() >= FORMAT_PENDING_AGENTS {
-            self.use_pending_id_in_entries(context, &agent);
-        }
         context.emit(Event::AgentRemoved(agent));
+        node
+    }
+
+    /// Deletes an agent's record, with its join token and the token's aliases.
+    fn delete_agent_record(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        agent: &SpiffeId,
+        reason: &str,
+    ) -> Option<AttestedNode> {
+        self.delete_token_aliases(context, agent, reason);
+        self.tokens.expire_for_agent(agent, context.now);
+        self.log_agent_change(agent, None);
+        let node = self.nodes.remove(agent).map(|node| node.record);
+        if self.format_version() >= FORMAT_PENDING_AGENTS {
+            self.use_pending_id_in_entries(context, agent);
+        }
         node
     }
 
@@ -593,10 +619,10 @@ impl State {
         let agent = self.parse_agent_id(&item.agent_id)?;
         self.nodes.active_agent(&agent)?;
         if !item.presented_serial.is_empty() {
-            if let Some(record) = self.nodes.get_mut(&agent)
+            if let Some(record) = self.agent_record(&agent)
                 && record.pending_serial == item.presented_serial
             {
-                promote_pending_svid(record);
+                self.nodes.promote_pending_svid(&agent);
                 self.log_agent_svid_update(&agent);
             }
             return Ok(());
@@ -613,7 +639,7 @@ impl State {
         let names_keys = self.format_version() >= crate::core::format::FORMAT_POST_QUANTUM;
         let names_hosts = self.format_version() >= FORMAT_RELEASE_0_3;
         let now = self.position().to_sequence_number();
-        if let Some(record) = self.nodes.get_mut(&agent) {
+        self.nodes.update(&agent, |record| {
             // A streaming agent reports the bundle that it is serving. A poll confirms only that the response to the
             // previous poll was received.
             let served = if item.streams {
@@ -637,7 +663,7 @@ impl State {
             if names_hosts && !item.version.is_empty() && item.host.len() <= HOST_MAX {
                 record.host.clone_from(&item.host);
             }
-        }
+        });
         Ok(())
     }
 
@@ -734,11 +760,13 @@ impl State {
         self.nodes.iter().map(|(_, node)| &node.record)
     }
 
-    /// Returns the number of agents that keep a stream open to a server while running.
+    /// Returns the number of agents that keep a stream open to a server while running, including departed ones.
     #[must_use]
     pub fn streaming_agent_count(&self) -> usize {
-        let nodes = self.agent_records();
-        nodes.filter(|node| node.streams && !node.banned).count()
+        let departed = self.departed_agent_count().streaming;
+        self.present_agent_count()
+            .streaming
+            .saturating_add(departed)
     }
 
     /// Iterates over the agent records with IDs greater than `after`, for pagination.

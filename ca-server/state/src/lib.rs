@@ -36,6 +36,7 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, Command, CommandResult, Refusal};
 use sha2::{Digest as _, Sha256};
 
+pub use agents::departures::{AgentCount, DEPARTED_RECORD_RETENTION, has_departed};
 pub use agents::evictions::EVICTIONS_MAX;
 pub use agents::join_tokens::{
     JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
@@ -153,6 +154,8 @@ pub struct State {
     applied_index: u64,
     entries: RegistrationEntries,
     nodes: agents::AttestedAgents,
+    /// `None` until the cluster's format supports the expiry of agent records.
+    downtime: Option<agents::downtime::Downtime>,
     tokens: agents::join_tokens::JoinTokens,
     instances: agents::instances::JoinedInstances,
     tpm_enrolments: agents::tpm_enrolments::TpmEnrolments,
@@ -198,6 +201,7 @@ impl PartialEq for State {
             && self.applied_index == other.applied_index
             && self.entries == other.entries
             && self.nodes == other.nodes
+            && self.downtime == other.downtime
             && self.tokens == other.tokens
             && self.instances == other.instances
             && self.tpm_enrolments == other.tpm_enrolments
@@ -244,6 +248,7 @@ impl State {
     pub fn apply(&mut self, index: u64, command: &Command) -> ApplyOutcome {
         self.skip_log_entry(index);
         self.now = self.now.max(Timestamp::from_unix_millis(command.time_ms));
+        self.update_departures();
         let anonymous = Actor {
             kind: ActorKind::Unspecified.into(),
             ..Actor::default()
@@ -264,6 +269,7 @@ impl State {
         };
         let first_leaf_index = self.audit_size();
         let mut result = self.decide(&mut context, command);
+        self.update_departures();
         result.first_leaf_index = first_leaf_index;
         result.epoch = self.epoch();
         expand_refusal_reasons(&mut result, self.format_version());

@@ -542,6 +542,7 @@ impl TestCluster {
         snapshot.idempotency.clear();
         snapshot.applied_index = 0;
         snapshot.command_time_ms = 0;
+        snapshot.downtime = None;
         snapshot
     }
 

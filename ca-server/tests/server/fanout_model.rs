@@ -57,7 +57,7 @@ impl Cache {
             let holders = state.agents_that_may_serve(&entry.parent_id, &entry.selectors);
             let is_shared = holders
                 .iter()
-                .any(|id| id != agent && state.is_active_agent(id));
+                .any(|id| id != agent && state.is_active_agent(id) && !state.is_departed_agent(id));
             cache
                 .entries
                 .insert(entry.id.to_string(), (entry.revision, is_shared));
@@ -521,6 +521,29 @@ fn entries_are_resent_only_when_sharing_starts_or_ends() {
     assert_eq!(fleet.cost(|fleet| fleet.ban(2)).2, 0);
     let (_, _, sent) = fleet.cost(|fleet| fleet.ban(1));
     assert_eq!((sent, is_shared(&fleet)), (100, false));
+}
+
+#[test]
+fn a_departed_node_shares_no_entries_until_it_returns() {
+    for reconnects in [false, true] {
+        let mut fleet = sharing(2, 3);
+        let is_shared = |fleet: &mut Fleet| {
+            if reconnects {
+                fleet.connect(0);
+            }
+            fleet.settle();
+            fleet.agents[0].cache.entries["w0"].1
+        };
+        fleet.agents[1].stream = None;
+        fleet.cluster.sleep(40 * 60_000);
+        fleet.cluster.join(&agent_path(0), &["rack:1"]);
+        assert!(is_shared(&mut fleet));
+        fleet.cluster.sleep(40 * 60_000);
+        run(&mut fleet, &Step::Prune);
+        assert!(!is_shared(&mut fleet));
+        fleet.cluster.join(&agent_path(1), &["rack:1"]);
+        assert!(is_shared(&mut fleet));
+    }
 }
 
 #[test]

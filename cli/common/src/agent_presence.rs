@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use mintmark_client::BoxFuture;
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, LocateAgentsRequest};
@@ -19,16 +20,29 @@ pub fn fetch_agent_presence(
     agents: Vec<String>,
 ) -> BoxFuture<'_, BTreeMap<String, AgentSight>> {
     Box::pin(async move {
-        if agents.is_empty() {
-            return BTreeMap::new();
-        }
-        let asked = LocateAgentsRequest { agent_ids: agents };
-        let answer = ClusterClient::new(channel.clone())
-            .locate_agents(asked)
-            .await;
-        let located = answer.map_or_else(|_| Vec::new(), |answer| answer.into_inner().agents);
+        let located = locate_agents(channel, agents).await.unwrap_or_default();
         let by_id = located.into_iter();
         by_id.map(|sight| (sight.agent_id.clone(), sight)).collect()
+    })
+}
+
+/// Like [`fetch_agent_presence`], for callers that must report a failure.
+pub fn locate_agents(
+    channel: &Channel,
+    agent_ids: Vec<String>,
+) -> BoxFuture<'_, Result<Vec<AgentSight>, Failure>> {
+    Box::pin(async move {
+        if agent_ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut client = ClusterClient::new(channel.clone());
+        match client
+            .locate_agents(LocateAgentsRequest { agent_ids })
+            .await
+        {
+            Ok(response) => Ok(response.into_inner().agents),
+            Err(status) => Err(Failure::from_status("locate agents", &status)),
+        }
     })
 }
 

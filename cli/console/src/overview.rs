@@ -8,6 +8,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use maud::{Markup, html};
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_doctor::checks::agents::{expected_agents, loss_severity};
+use mintmark_doctor::finding::Severity;
 use mintmark_html::components::{Tile, Tone, panel, tiles};
 use mintmark_html::relative_time::format_relative_time;
 use mintmark_html::rotation::{authority_table, rotation_timeline};
@@ -209,8 +211,8 @@ async fn load_or_reconnect(
 }
 
 fn key_figures(status: &Status, now: Timestamp) -> [Tile; 4] {
-    let (connected, expected) = (status.connected_agents, status.streaming_agents);
-    let tone = if connected < expected {
+    let (connected, expected) = (status.connected_agents, expected_agents(status));
+    let tone = if loss_severity(status) >= Severity::Warning {
         Tone::Warn
     } else {
         Tone::Neutral

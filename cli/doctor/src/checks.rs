@@ -75,12 +75,7 @@ pub fn check_cluster<'a>(
         findings.extend(members::member_findings(&status));
         findings.extend(audit_archive::finding(&status));
         findings.extend(audit_archive::store_findings(&status));
-        // Both wait for a server that is down.
-        let (agents, nodes) = tokio::join!(
-            agents::findings(channel.clone(), &status, has_quorum, path, now),
-            nodes::findings(channel.clone()),
-        );
-        findings.extend(agents.into_iter().chain(nodes));
+        findings.extend(agents::findings(channel.clone(), &status, has_quorum, path, now).await);
         if let Some(settings) = &status.settings {
             let scanned = entries::scan(channel.clone()).await;
             findings.extend(entries::ttl_finding(&scanned, settings));

@@ -316,6 +316,9 @@ pub struct Status {
     /// streaming agents that are connected to a reachable server
     #[prost(uint64, tag = "76")]
     pub connected_agents: u64,
+    /// streaming agents whose nodes have departed
+    #[prost(uint64, tag = "77")]
+    pub departed_agents: u64,
     /// emergency actions that await confirmation
     #[prost(uint32, tag = "100")]
     pub unconfirmed_emergencies: u32,
@@ -1084,6 +1087,9 @@ pub struct AgentSight {
     pub streams: bool,
     #[prost(message, repeated, tag = "7")]
     pub namesakes: ::prost::alloc::vec::Vec<Namesake>,
+    /// its SVID has expired, so it is no longer expected to connect
+    #[prost(bool, tag = "8")]
+    pub departed: bool,
     /// empty: not reported
     #[prost(string, tag = "20")]
     pub agent_version: ::prost::alloc::string::String,

@@ -1352,7 +1352,7 @@ pub struct RecordDenial {
     pub spiffe_id: ::prost::alloc::string::String,
 }
 /// Deletes tokens, idempotency keys, serial numbers, entries and retired authorities that expired before the command's
-/// time.
+/// time. Since format 9, it also deletes the expired records of departed nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PruneExpired {}
 /// Switches the cluster to this format for all later writes and decisions. Proposed only after every server has reported

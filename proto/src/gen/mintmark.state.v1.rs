@@ -262,6 +262,25 @@ pub struct AttestedNode {
     #[prost(bool, tag = "320")]
     pub post_quantum: bool,
 }
+/// Periods without commands, which do not count against offline nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Downtime {
+    #[prost(int64, tag = "1")]
+    pub recorded_since_ms: i64,
+    /// oldest first
+    #[prost(message, repeated, tag = "2")]
+    pub gaps: ::prost::alloc::vec::Vec<downtime::Gap>,
+}
+/// Nested message and enum types in `Downtime`.
+pub mod downtime {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Gap {
+        #[prost(int64, tag = "1")]
+        pub start_ms: i64,
+        #[prost(int64, tag = "2")]
+        pub end_ms: i64,
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinToken {
     #[prost(bytes = "vec", tag = "1")]
@@ -1085,6 +1104,9 @@ pub struct Snapshot {
     pub key_revocations: ::prost::alloc::vec::Vec<KeyRevocation>,
     #[prost(message, optional, tag = "331")]
     pub compromise_response: ::core::option::Option<CompromiseResponse>,
+    /// since format 9
+    #[prost(message, optional, tag = "345")]
+    pub downtime: ::core::option::Option<Downtime>,
 }
 /// The path prefix of the SVIDs that a server accepts for node attestation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

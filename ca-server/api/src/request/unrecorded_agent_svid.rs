@@ -121,7 +121,7 @@ impl RequestGuard {
         }
         ApiError::InvalidResumeProof(
             "the servers were restored from a backup that contains neither this agent nor the authority that \
-             signed its last SVID"
+             signed its last SVID, or its record expired after more than 30 days offline"
                 .into(),
         )
     }

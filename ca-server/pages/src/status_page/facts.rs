@@ -56,7 +56,7 @@ impl PageData {
                     .filter(|authority| is_private_key_needed(authority))
                     .cloned()
                     .collect(),
-                total_and_connected_agents: (state.agent_records().len(), connected),
+                total_and_connected_agents: (state.present_agent_count().all, connected),
                 entry_count: state.entry_count(),
                 expiring_entries: expiring
                     .filter_map(|entry| {

@@ -85,7 +85,11 @@ async fn read_recent_activity(sources: &StatusSources) -> RecentActivity {
 
 fn agents(sources: &StatusSources) -> Vec<AgentRow> {
     let mut agents: Vec<AgentRow> = sources.consensus.read(|state| {
-        let known = state.agent_records().take(AGENTS_MAX);
+        let now = state.last_command_time();
+        let known = state
+            .agent_records()
+            .filter(|node| !mintmark_state::has_departed(node, now))
+            .take(AGENTS_MAX);
         let mut known: Vec<_> = known.collect();
         known.sort_unstable_by_key(|node| (node.svid_not_after_ms, &node.agent_id));
         let first = known.into_iter().take(TABLE_ROWS_MAX);

@@ -34,12 +34,8 @@ pub fn missing_acknowledgements(state: &State, authority_id: &str, now: Timestam
         .map(|server| format!("server/{}", server.node_id));
     let sequence = authority.published_sequence;
     let agents = state
-        .agent_records()
-        .filter(|node| {
-            !node.banned
-                && node.svid_not_after_ms > now.unix_millis()
-                && (sequence == 0 || node.acknowledged_bundle_sequence < sequence)
-        })
+        .agents_to_wait_for(now)
+        .filter(|node| sequence == 0 || node.acknowledged_bundle_sequence < sequence)
         .map(|node| node.agent_id.clone());
     servers.chain(agents).collect()
 }

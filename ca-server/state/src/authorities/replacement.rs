@@ -176,12 +176,6 @@ impl State {
             .filter(move |node| node.replaced_sequence < authority.tainted_sequence)
     }
 
-    /// Returns the agents to wait for, which are all agents that have a valid SVID and are not banned.
-    pub fn agents_to_wait_for(&self, now: Timestamp) -> impl Iterator<Item = &AttestedNode> {
-        self.agent_records()
-            .filter(move |node| !node.banned && node.svid_not_after_ms > now.unix_millis())
-    }
-
     /// Returns the log position of the latest taint among the authorities still in use, or 0 if there is none.
     #[must_use]
     pub fn latest_taint_log_index(&self) -> u64 {

@@ -28,6 +28,7 @@ impl State {
         if let Some(evictions) = &mut self.evictions {
             evictions.prune(context.now);
         }
+        self.prune_departed_agents(context);
         self.prune_grants(context);
         self.operators.prune(context.now);
         self.prune_delegations(context.now);

@@ -11,6 +11,7 @@ use prost::Message as _;
 
 use crate::State;
 use crate::agents::AttestedAgents;
+use crate::agents::downtime::Downtime;
 use crate::agents::evictions::Evictions;
 use crate::agents::instances::JoinedInstances;
 use crate::agents::join_tokens::JoinTokens;
@@ -96,6 +97,7 @@ impl State {
             applied_index: self.applied_index,
             command_time_ms: self.now.unix_millis(),
             nodes: self.agent_records().cloned().collect(),
+            downtime: self.downtime.as_ref().map(Downtime::encode),
             join_tokens: self.tokens.iter().cloned().collect(),
             servers: self.servers().cloned().collect(),
             idempotency: self.idempotency.records().collect(),
@@ -156,6 +158,10 @@ impl State {
             applied_index: snapshot.applied_index,
             entries: RegistrationEntries::decode(&mut snapshot)?,
             nodes: AttestedAgents::decode(&snapshot)?,
+            downtime: snapshot
+                .downtime
+                .take()
+                .map(|wire| Downtime::decode(wire, snapshot.command_time_ms)),
             tpm_enrolments: TpmEnrolments::decode(&snapshot)?,
             kubernetes: ConnectedClusters::decode(&snapshot)?,
             instances: JoinedInstances::decode(&snapshot.joined_instances)

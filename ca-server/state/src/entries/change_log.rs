@@ -33,6 +33,13 @@ pub enum Change {
         /// `None` if it was unknown or banned.
         selectors_before: Option<Selectors>,
     },
+    /// A node departed, or the record of a departed node changed.
+    Presence {
+        /// The agent.
+        id: SpiffeId,
+        /// Whether it had departed before.
+        was_departed: bool,
+    },
 }
 
 /// A key of the log's index.
@@ -48,6 +55,7 @@ pub(crate) enum ChangeKey {
     Agent(SpiffeId),
     /// Any selector of the agent before the change.
     AgentSelector(Selector),
+    Presence(SpiffeId),
 }
 
 impl Change {
@@ -77,6 +85,7 @@ impl Change {
                 let keys = selectors.map(ChangeKey::AgentSelector);
                 keys.chain([ChangeKey::Agent(id.clone())]).collect()
             }
+            Self::Presence { id, .. } => vec![ChangeKey::Presence(id.clone())],
         }
     }
 }
@@ -177,8 +186,20 @@ impl State {
         self.change_log.push(self.position(), change);
     }
 
+    pub(crate) fn log_presence(&mut self, id: SpiffeId, was_departed: bool) {
+        self.change_log
+            .push(self.position(), Change::Presence { id, was_departed });
+    }
+
+    fn log_possible_return(&mut self, id: &SpiffeId) {
+        if self.is_departed_agent(id) {
+            self.log_presence(id.clone(), true);
+        }
+    }
+
     /// Call before the agent's record changes. `selectors_after` is `None` for a ban or an eviction.
     pub(crate) fn log_agent_change(&mut self, id: &SpiffeId, selectors_after: Option<&Selectors>) {
+        self.log_possible_return(id);
         let before = self.nodes.get_active(id).map(|node| &node.selectors);
         // Most attestations are renewals that change nothing.
         if before != selectors_after {
@@ -202,6 +223,7 @@ impl State {
 
     /// Call this when the agent's serial numbers change, before extending the expiry in its record.
     pub(crate) fn log_agent_svid_update(&mut self, agent: &SpiffeId) {
+        self.log_possible_return(agent);
         let update = AgentSvidUpdate {
             agent: agent.clone(),
             was_expired: self.agent_svid_expiry(agent, self.now).is_none(),

@@ -103,6 +103,19 @@ impl<'a> EntryGraph<'a> {
         })
     }
 
+    /// Like [`Self::agents_under`], but without departed nodes.
+    pub fn present_agents_under(self, parent: &'a SpiffeId) -> impl Iterator<Item = &'a SpiffeId> {
+        self.agents_under(parent)
+            .filter(move |agent| !self.has_departed(agent))
+    }
+
+    fn has_departed(self, agent: &SpiffeId) -> bool {
+        match self.undone(ChangeKey::Presence(agent.clone())).next() {
+            Some((_, Change::Presence { was_departed, .. })) => *was_departed,
+            _ => self.state.is_departed_agent(agent),
+        }
+    }
+
     /// The active agents that have all of these selectors.
     pub fn agents_with(self, selectors: &'a Selectors) -> impl Iterator<Item = &'a SpiffeId> {
         let current = self.state.nodes.with_selectors(selectors);
@@ -111,7 +124,7 @@ impl<'a> EntryGraph<'a> {
             first.flat_map(move |first| self.undone(ChangeKey::AgentSelector(first.clone())));
         let changed = changed.filter_map(|(_, change)| match change {
             Change::Agent { id, .. } => Some(id),
-            Change::Entry { .. } => None,
+            Change::Entry { .. } | Change::Presence { .. } => None,
         });
         current.chain(changed).filter(move |agent| {
             self.selectors_of(agent)
@@ -152,7 +165,7 @@ impl<'a> EntryGraph<'a> {
         let changes = self.undone(ChangeKey::Parent(parent.clone()));
         changes.filter_map(|(_, change)| match change {
             Change::Entry { id, .. } => Some(id),
-            Change::Agent { .. } => None,
+            Change::Agent { .. } | Change::Presence { .. } => None,
         })
     }
 

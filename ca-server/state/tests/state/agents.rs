@@ -14,7 +14,7 @@ use mintmark_state::{
 const AGENT: &str = "/spire/agent/test/a";
 const TOKEN: &str = "6f8e9f3a-0d8e-4f57-9d8e-2c1f6a7b8c9d";
 
-fn token(cluster: &TestCluster, text: &str) -> JoinToken {
+pub fn token(cluster: &TestCluster, text: &str) -> JoinToken {
     JoinToken {
         token_sha256: sha256_of_text(text),
         expires_at_ms: cluster.now + 10 * MINUTE,
@@ -22,7 +22,7 @@ fn token(cluster: &TestCluster, text: &str) -> JoinToken {
     }
 }
 
-fn create(token: JoinToken, alias_entry: Option<Entry>) -> Body {
+pub fn create(token: JoinToken, alias_entry: Option<Entry>) -> Body {
     Body::CreateJoinToken(CreateJoinToken {
         token: Some(token),
         alias_entry,
@@ -36,7 +36,7 @@ fn with_token(text: &str) -> TestCluster {
     cluster
 }
 
-fn join(cluster: &TestCluster, text: &str, key: &str) -> AttestNode {
+pub fn join(cluster: &TestCluster, text: &str, key: &str) -> AttestNode {
     AttestNode {
         join_token_sha256: sha256_of_text(text),
         can_reattest: false,
@@ -48,7 +48,7 @@ fn attest(body: AttestNode) -> Body {
     Body::AttestNode(body)
 }
 
-fn ban(path: &str) -> Body {
+pub fn ban(path: &str) -> Body {
     Body::BanAgent(BanAgent {
         agent_id: spiffe_id_text(path),
     })
@@ -60,7 +60,7 @@ fn evict(path: &str) -> Body {
     })
 }
 
-fn resume(path: &str, key: &str, new_key: &str) -> Body {
+pub fn resume(path: &str, key: &str, new_key: &str) -> Body {
     Body::RecordResume(RecordResume {
         agent_id: spiffe_id_text(path),
         key_spki_sha256: sha256_of_text(key),

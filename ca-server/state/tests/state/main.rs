@@ -25,6 +25,7 @@ mod commands;
 mod compliance;
 mod deadlines;
 mod delegations;
+mod departures;
 mod entries;
 mod epoch;
 mod escalation;

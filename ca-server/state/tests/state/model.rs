@@ -1081,6 +1081,7 @@ fn same_content(a: &State, b: &State) -> bool {
         let mut snapshot = Snapshot::decode(&*state.encode()).unwrap();
         snapshot.applied_index = 0;
         snapshot.command_time_ms = 0;
+        snapshot.downtime = None;
         snapshot.audit_frontier.clear();
         snapshot.recent_roots.clear();
         snapshot.idempotency.clear();

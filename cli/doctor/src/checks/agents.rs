@@ -1,32 +1,35 @@
 //! Checks for disconnected agents, nodes that share a name, and classical agents under `--pq full`.
 //!
-//! At most 10,000 agents are examined. Queries are slower while a server is down, so in that case the scan stops once
+//! Departed nodes do not count. Queries are slower while a server is down, so in that case the scan stops once
 //! it has found a few missing agents to report. The check never recommends evicting an agent that is merely offline.
 
+use std::cmp::Reverse;
 use std::path::Path;
 use std::time::Duration;
 
 use mintmark_cli_common::agent_presence::{
-    DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
+    DuplicateNodeName, format_last_seen, format_node_names, locate_agents,
 };
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
 use mintmark_cli_common::summary::summarize;
+use mintmark_client::BoxFuture;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::pagination::fetch_all;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, Status};
 use mintmark_proto::mintmark::state::v1::PqMode;
 use mintmark_proto::spire::agent::ListAgentsRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
-use mintmark_proto::spire::types::AgentMask;
+use mintmark_proto::spire::types::{Agent, AgentMask};
 use tonic::transport::Channel;
 
 use crate::finding::{Finding, Severity};
 
-/// Page size and page limit for listing agents.
 const PAGE_SIZE: i32 = 500;
-const PAGES_MAX: usize = 20;
 /// Time allowed for an agent to reconnect after a restart or a failover.
 const RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// Maximum number of missing agents to list by name.
@@ -45,14 +48,19 @@ pub async fn findings(
         let what = "a server of an older release does not report which agents are connected";
         return vec![Finding::new("agents", Severity::Info, what)];
     }
-    let (all, there) = (status.streaming_agents, status.connected_agents);
-    let is_missing = |sight: &AgentSight| all > there && is_missing(sight, now);
+    let (all, there) = (expected_agents(status), status.connected_agents);
+    // If every node has departed, the finding names those that did so last.
+    let is_missing = |sight: &AgentSight| (!sight.departed || all == 0) && is_missing(sight, now);
     let is_slow = status.members.iter().any(|member| member.silent);
     let is_enough = |agents: &[AgentSight]| {
         let missing = agents.iter().filter(|sight| is_missing(sight));
-        is_slow && (all <= there || missing.count() > NAMED_MAX)
+        is_slow && ((1..=there).contains(&all) || missing.count() > NAMED_MAX)
     };
-    let (agents, is_complete) = fetch_agents(&channel, is_enough).await;
+    // Both wait for a server that is down.
+    let ((agents, failure), problems) = tokio::join!(
+        fetch_agents(&channel, is_enough),
+        super::nodes::findings(channel.clone())
+    );
     let shared = DuplicateNodeName::find_among(&agents);
     let shared_names = shared.first().map(|first| {
         let all: Vec<String> = shared
@@ -65,39 +73,77 @@ pub async fn findings(
             )
             .fix(first.fix())
     });
-    let examined = agents.len();
-    let shared_names = shared_names.or_else(|| {
-        let what = format!("only {examined} agents were checked for shared node names");
-        (!is_complete && !is_slow && all > 0)
-            .then(|| Finding::new("agent-names", Severity::Info, what))
-    });
     let is_full = status
         .settings
         .as_ref()
         .is_some_and(|settings| settings.pq() == PqMode::Full);
     let classical = is_full.then(|| classical_agents(&agents)).flatten();
     let missing: Vec<AgentSight> = agents.into_iter().filter(is_missing).collect();
-    let connected = match !is_complete && all > there && missing.is_empty() {
-        true => {
-            let what =
-                format!("{there} of {all} agents are connected; only {examined} were examined");
-            Finding::new("agents", Severity::Info, what)
-        }
-        false => finding(all, there, &missing, config_path),
-    };
-    let connected = match has_quorum {
-        true => super::limits::qualify_agents_finding(status, connected),
-        false => without_quorum(connected),
-    };
+    let mut connected = finding(status, &missing, config_path);
+    if has_quorum {
+        connected = super::limits::qualify_agents_finding(status, connected);
+    }
+    if let Some(failure) = failure.as_ref().or(problems.as_ref().err()) {
+        connected = with_failed_listing(connected, status, failure);
+    }
+    if !has_quorum {
+        connected = without_quorum(connected);
+    }
     [connected]
         .into_iter()
         .chain(shared_names)
         .chain(classical)
+        .chain(problems.unwrap_or_default())
         .collect()
 }
 
+/// Returns the number of agents that should be connected.
+pub fn expected_agents(status: &Status) -> u64 {
+    status
+        .streaming_agents
+        .saturating_sub(status.departed_agents)
+}
+
+/// Rates the number of disconnected agents, with the thresholds of the Prometheus alerts. Node turnover always leaves a
+/// few, because a node that was switched off departs only when its SVID expires.
+pub fn loss_severity(status: &Status) -> Severity {
+    let connected = status.connected_agents;
+    match expected_agents(status).saturating_sub(connected) {
+        _ if connected == 0 && status.streaming_agents > 0 => Severity::Critical,
+        0 => Severity::Ok,
+        missing if missing > 1 + connected / 10 => Severity::Warning,
+        _ => Severity::Info,
+    }
+}
+
+fn with_failed_listing(mut finding: Finding, status: &Status, failure: &Failure) -> Finding {
+    let unchecked = format!("not all nodes could be checked: {}", failure.reason());
+    if finding.severity >= Severity::Warning {
+        finding.what = format!("{}; {unchecked}", finding.what);
+        return finding;
+    }
+    let (connected, expected) = (status.connected_agents, expected_agents(status));
+    let what = format!("{connected} of {expected} agents are connected; {unchecked}");
+    let (severity, fix) = if failure.exit() == Exit::Denied {
+        (
+            Severity::Info,
+            "mintmark doctor # as an auditor or an admin",
+        )
+    } else {
+        (
+            Severity::Warning,
+            "mintmark doctor # again, after fixing any findings about the servers",
+        )
+    };
+    Finding::new("agents", severity.max(loss_severity(status)), what)
+        .with_reason("findings about offline, cloned or unhealthy nodes may be missing")
+        .fix(fix)
+}
+
 fn classical_agents(agents: &[AgentSight]) -> Option<Finding> {
-    let classical = agents.iter().filter(|agent| !agent.post_quantum);
+    let classical = agents
+        .iter()
+        .filter(|agent| !agent.post_quantum && !agent.departed);
     let classical = Vec::from_iter(classical.map(described));
     (!classical.is_empty()).then(|| {
         let what = format!("agents authenticate with classical keys: {}", summarize(&classical, ", "));
@@ -110,47 +156,67 @@ fn classical_agents(agents: &[AgentSight]) -> Option<Finding> {
     })
 }
 
-/// Fetches agent presence page by page, until `is_enough` returns true. Also returns whether all agents were examined.
+/// Fetches the presence of agents until `is_enough` returns true, or only departed nodes remain. Also returns the failure
+/// that interrupted it, if any.
 pub async fn fetch_agents(
     channel: &Channel,
     is_enough: impl Fn(&[AgentSight]) -> bool,
-) -> (Vec<AgentSight>, bool) {
-    let mut client =
-        AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let (mut seen, mut page_token) = (Vec::new(), String::new());
-    for _ in 0..PAGES_MAX {
+) -> (Vec<AgentSight>, Option<Failure>) {
+    let owned = channel.clone();
+    match fetch_all(move |token| fetch_page(owned.clone(), token)).await {
+        Ok(agents) => locate_in_batches(agents, |ids| locate_agents(channel, ids), is_enough).await,
+        Err(failure) => (Vec::new(), Some(failure)),
+    }
+}
+
+async fn locate_in_batches<'a>(
+    mut agents: Vec<Agent>,
+    locate: impl Fn(Vec<String>) -> BoxFuture<'a, Result<Vec<AgentSight>, Failure>>,
+    is_enough: impl Fn(&[AgentSight]) -> bool,
+) -> (Vec<AgentSight>, Option<Failure>) {
+    let mut seen = Vec::new();
+    agents.retain(|agent| !agent.banned);
+    // Each query involves every server, and departed nodes may far outnumber the others.
+    agents.sort_by_key(|agent| Reverse(agent.x509svid_expires_at));
+    for batch in agents.chunks(AGENTS_PER_QUERY_MAX) {
         if is_enough(&seen) {
             break;
         }
-        let asked = ListAgentsRequest {
-            page_size: PAGE_SIZE,
-            page_token,
-            filter: None,
-            output_mask: Some(AgentMask {
-                banned: true,
-                ..AgentMask::default()
-            }),
+        let ids = batch
+            .iter()
+            .filter_map(|agent| agent.id.as_ref().map(spiffe_id_from_wire))
+            .collect();
+        let located = match locate(ids).await {
+            Ok(located) => located,
+            Err(failure) => return (seen, Some(failure)),
         };
-        // A local read also works without a quorum.
-        let asked = Consistency::Local
-            .send_request("list agents", asked, |asked| client.list_agents(asked));
-        let Ok(page) = asked.await else { break };
-        let agents = page.agents.iter().filter(|agent| !agent.banned);
-        let agents = agents.filter_map(|agent| agent.id.as_ref().map(spiffe_id_from_wire));
-        let agents: Vec<String> = agents.collect();
-        let has_agents = !agents.is_empty();
-        let located = fetch_agent_presence(channel, agents).await;
-        // The query failed.
-        if has_agents && located.is_empty() {
+        let have_all_departed = !located.is_empty() && located.iter().all(|sight| sight.departed);
+        seen.extend(located);
+        if have_all_departed {
             break;
         }
-        seen.extend(located.into_values());
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return (seen, true);
-        }
     }
-    (seen, false)
+    (seen, None)
+}
+
+async fn fetch_page(channel: Channel, page_token: String) -> Result<(Vec<Agent>, String), Failure> {
+    let mut client = AgentClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let request = ListAgentsRequest {
+        page_size: PAGE_SIZE,
+        page_token,
+        filter: None,
+        output_mask: Some(AgentMask {
+            banned: true,
+            x509svid_expires_at: true,
+            ..AgentMask::default()
+        }),
+    };
+    // A local read also works without a quorum.
+    let page = Consistency::Local.send_request("list agents", request, |request| {
+        client.list_agents(request)
+    });
+    let page = page.await?;
+    Ok((page.agents, page.next_page_token))
 }
 
 fn is_missing(sight: &AgentSight, now: Timestamp) -> bool {
@@ -158,19 +224,29 @@ fn is_missing(sight: &AgentSight, now: Timestamp) -> bool {
     sight.streams && !sight.connected && now.since(last_seen) > RECONNECT_GRACE
 }
 
-fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding {
-    if all > there && missing.is_empty() {
+fn finding(status: &Status, missing: &[AgentSight], path: &Path) -> Finding {
+    let (all, there) = (expected_agents(status), status.connected_agents);
+    let severity = loss_severity(status);
+    if severity == Severity::Ok {
+        let what = match (all, status.departed_agents) {
+            (0, 0) => "there are no agents, or all of them are banned".to_owned(),
+            (_, 0) => format!("all agents are connected ({all})"),
+            (_, departed) => {
+                format!("all agents are connected ({all}), not counting {departed} that departed")
+            }
+        };
+        return Finding::ok("agents", what);
+    }
+    if missing.is_empty() {
         let what = "the agents are connected, or were connected recently";
         return Finding::ok("agents", what);
     }
-    if all == 0 {
-        return Finding::ok("agents", "there are no agents, or all of them are banned");
-    }
-    if all <= there {
-        return Finding::ok("agents", format!("all agents are connected ({all})"));
-    }
     let named: Vec<String> = missing.iter().take(NAMED_MAX).map(described).collect();
-    let count = all.saturating_sub(there);
+    let count = if all == 0 {
+        status.departed_agents
+    } else {
+        all.saturating_sub(there)
+    };
     let others = usize::try_from(count).unwrap_or(usize::MAX);
     let others = match others.saturating_sub(named.len()) {
         0 => String::new(),
@@ -178,15 +254,21 @@ fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding
     };
     let named = named.join(", ");
     let start = DaemonRole::Agent.remote_start_hint(path);
-    let (severity, what) = match there {
-        0 => (Severity::Critical, "no agent is connected to any server"),
-        _ => (Severity::Warning, "agents are not connected to any server"),
+    let (what, otherwise) = match there {
+        0 => (
+            "no agent is connected to any server",
+            "If all were retired, run `mintmark agent prune --expired-for 1s`",
+        ),
+        _ => (
+            "agents are not connected to any server",
+            "Retired nodes stop counting when their SVIDs expire",
+        ),
     };
     Finding::new("agents", severity, format!("{what}: {named}{others}"))
-        .with_reason("their workloads keep their SVIDs until they expire, and new workloads get none")
-        .fix(format!(
-            "start them: {start}. `mintmark agent prune --expired-for 30d` removes those that are permanently offline"
-        ))
+        .with_reason(
+            "their workloads keep their SVIDs until they expire, and new workloads get none",
+        )
+        .fix(format!("start them: {start}. {otherwise}"))
 }
 
 /// Without a quorum, running agents cannot be distinguished from stopped agents, so the finding must not recommend
@@ -223,6 +305,72 @@ fn described(sight: &AgentSight) -> String {
 mod tests {
     use super::*;
 
+    fn status(streaming_agents: u64, departed_agents: u64, connected_agents: u64) -> Status {
+        Status {
+            streaming_agents,
+            departed_agents,
+            connected_agents,
+            ..Status::default()
+        }
+    }
+
+    #[test]
+    fn turnover_is_quiet_but_the_loss_of_many_nodes_is_not() {
+        for (status, severity) in [
+            (status(0, 0, 0), Severity::Ok),
+            (status(3_100, 3_000, 100), Severity::Ok),
+            (status(2, 0, 1), Severity::Info),
+            (status(3_111, 3_000, 100), Severity::Info),
+            (status(3_112, 3_000, 100), Severity::Warning),
+            (status(3, 0, 1), Severity::Warning),
+            (status(100, 100, 0), Severity::Critical),
+        ] {
+            let found = finding(&status, &[AgentSight::default()], Path::new("server.toml"));
+            assert_eq!(found.severity, severity, "{found:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn every_present_agent_is_located_but_few_departed_ones() {
+        let agent = |path: &str, x509svid_expires_at| {
+            let mut agent = Agent {
+                x509svid_expires_at,
+                ..Agent::default()
+            };
+            agent.id.get_or_insert_default().path = path.to_owned();
+            agent
+        };
+        let agents = [
+            vec![agent("/gone", 1); 11_000],
+            vec![agent("/here", 2); 11_000],
+        ]
+        .concat();
+        let sight = |id: String| AgentSight {
+            departed: id.ends_with("/gone"),
+            ..AgentSight::default()
+        };
+        let (seen, _) = locate_in_batches(
+            agents,
+            |ids| Box::pin(async move { Ok(ids.into_iter().map(sight).collect()) }),
+            |_| false,
+        )
+        .await;
+        assert_eq!(seen.iter().filter(|one| !one.departed).count(), 11_000);
+        assert_eq!(seen.len(), 11_000 + AGENTS_PER_QUERY_MAX);
+    }
+
+    #[test]
+    fn a_failed_listing_is_reported_and_hides_no_loss() {
+        let failure = Failure::from_status("list agents", &tonic::Status::unavailable("busy"));
+        for (connected, severity) in [(5, Severity::Warning), (0, Severity::Critical)] {
+            let status = status(5, 0, connected);
+            let found = finding(&status, &[], Path::new("server.toml"));
+            let found = with_failed_listing(found, &status, &failure);
+            assert_eq!(found.severity, severity);
+            assert!(found.what.contains("not all nodes could be checked"));
+        }
+    }
+
     #[test]
     fn missing_agents_are_named_with_their_machines_and_critical_when_none_is_left() {
         let sight = |number| AgentSight {
@@ -231,7 +379,8 @@ mod tests {
             ..AgentSight::default()
         };
         let missing: Vec<_> = (1..=2).map(sight).collect();
-        let found = |all, there| finding(all, there, &missing, Path::new("server.toml"));
+        let found =
+            |all, there| finding(&status(all, 0, there), &missing, Path::new("server.toml"));
         assert_eq!(found(2, 2).severity, Severity::Ok);
         let some = found(5, 3);
         assert_eq!(some.severity, Severity::Warning);
@@ -258,7 +407,11 @@ mod tests {
     #[test]
     fn without_a_quorum_nobody_is_advised_to_start_or_prune_agents() {
         let missing = [AgentSight::default()];
-        let found = without_quorum(finding(1, 0, &missing, Path::new("server.toml")));
+        let found = without_quorum(finding(
+            &status(1, 0, 0),
+            &missing,
+            Path::new("server.toml"),
+        ));
         assert_eq!(found.severity, Severity::Info);
         assert!(
             !found.fix.contains("start") && !found.fix.contains("prune"),

@@ -4,52 +4,63 @@ use std::collections::BTreeMap;
 
 use mintmark_cli_common::agent_presence::node_name;
 use mintmark_cli_common::summary::summarize;
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
-use mintmark_proto::mintmark::cluster::v1::FindAgentsRequest;
+use mintmark_client::failure::Failure;
+use mintmark_client::pagination::fetch_all;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_proto::mintmark::cluster::v1::{AgentSight, FindAgentsRequest};
 use mintmark_proto::node_health::NodeProblemKind;
 use tonic::transport::Channel;
 
 use crate::finding::{Finding, Severity};
 
-const PAGES_MAX: usize = 20;
-
 pub const ATTESTOR_OUTAGE_EFFECT: &str =
     "open streams keep their identities, but new callers that may need these selectors get none";
 
-pub(super) async fn findings(channel: Channel) -> Vec<Finding> {
-    let mut client = ClusterClient::new(channel);
+pub(super) async fn findings(channel: Channel) -> Result<Vec<Finding>, Failure> {
+    let listed = fetch_all(move |token| fetch_page(channel.clone(), token)).await;
+    let agents = match listed {
+        // Such a release has no reports.
+        Err(failure) if failure.reason() == tonic::Code::Unimplemented.description() => Vec::new(),
+        listed => listed?,
+    };
     let mut by_kind = BTreeMap::<_, Vec<String>>::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let request = FindAgentsRequest {
-            only_with_problems: true,
-            page_token,
-            ..FindAgentsRequest::default()
-        };
-        // A local read also works without a quorum.
-        let page = Consistency::Local.send_request("find agents", request, |request| {
-            client.find_agents(request)
-        });
-        let Ok(page) = page.await else { break };
-        for agent in page.agents.iter().filter_map(|one| one.sight.as_ref()) {
-            for (kind, text) in agent.problems() {
-                by_kind
-                    .entry(kind)
-                    .or_default()
-                    .push(format!("{}: {text}", node_name(agent)));
-            }
-        }
-        page_token = page.next_page_token;
-        // An older server ignores the filter, and has no reports on later pages either.
-        if page_token.is_empty() || by_kind.is_empty() {
-            break;
+    for agent in agents.iter().filter(|agent| !agent.departed) {
+        for (kind, text) in agent.problems() {
+            by_kind
+                .entry(kind)
+                .or_default()
+                .push(format!("{}: {text}", node_name(agent)));
         }
     }
-    by_kind
+    let findings = by_kind
         .into_iter()
-        .map(|(kind, nodes)| finding(kind, summarize(&nodes, "; ")))
-        .collect()
+        .map(|(kind, nodes)| finding(kind, summarize(&nodes, "; ")));
+    Ok(findings.collect())
+}
+
+async fn fetch_page(
+    channel: Channel,
+    page_token: String,
+) -> Result<(Vec<AgentSight>, String), Failure> {
+    let mut client = ClusterClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let request = FindAgentsRequest {
+        only_with_problems: true,
+        page_token,
+        ..FindAgentsRequest::default()
+    };
+    // A local read also works without a quorum.
+    let page = Consistency::Local.send_request("find agents", request, |request| {
+        client.find_agents(request)
+    });
+    let mut page = page.await?;
+    let agents = Vec::from_iter(page.agents.into_iter().filter_map(|one| one.sight));
+    // An older server ignores the filter, and has no reports on later pages either.
+    if agents.iter().all(|agent| agent.problems().is_empty()) {
+        page.next_page_token.clear();
+    }
+    Ok((agents, page.next_page_token))
 }
 
 /// Adds the effect and the remedy to a problem. It is only a warning, so that no node can fail a check of the cluster.

@@ -30,7 +30,8 @@ pub async fn explain_change(before: PqMode, after: PqMode, channel: &Channel) {
         "upgrade the CLI together with each agent: `x509 fetch` and `x509 verify` of release 0.4 fail on a bundle \
          with an ML-DSA root",
     );
-    let (agents, is_complete) = fetch_agents(channel, |_| false).await;
+    let (mut agents, failure) = fetch_agents(channel, |_| false).await;
+    agents.retain(|agent| !agent.departed);
     let classical = Vec::from_iter(agents.iter().filter_map(describe_if_classical));
     if !classical.is_empty() {
         print_note(&format!(
@@ -39,7 +40,7 @@ pub async fn explain_change(before: PqMode, after: PqMode, channel: &Channel) {
             summarize(&classical, ", ")
         ));
     }
-    if !is_complete {
+    if failure.is_some() {
         print_note(
             "not all agents were checked; `mintmark agent list -o wide` shows which are post-quantum",
         );

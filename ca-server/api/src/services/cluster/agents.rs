@@ -263,6 +263,7 @@ fn recorded(view: &ScopedState<'_>, id: &SpiffeId, now: Timestamp) -> Option<wir
         connected: false,
         agent_version: node.agent_version.clone(),
         streams: node.streams,
+        departed: view.is_departed_agent(id),
         post_quantum: node.post_quantum,
         namesakes: namesakes.take(NAMES_MAX).collect(),
         ..wire::AgentSight::default()

@@ -239,6 +239,7 @@ pub(super) fn cluster_status(
         open_files_max: local_status.open_files_max,
         witnesses: witnesses::witness_status(state, local_status.now),
         streaming_agents,
+        departed_agents: state.departed_agent_count().streaming as u64,
         connected_agents: local_status.connected_agents().min(streaming_agents),
         ..issuance_status(state, raft, local_status)
     }
