@@ -166,6 +166,11 @@ impl Finding {
         Self { fix, ..self }
     }
 
+    /// Returns the commands of the fix, in order. Words in capitals, such as `FILE`, are values that only the operator knows.
+    pub fn commands(&self) -> Vec<String> {
+        split_commands(&self.fix)
+    }
+
     pub fn about(self, about: &str) -> Self {
         let about = about.to_owned();
         Self { about, ..self }
@@ -206,6 +211,36 @@ impl Finding {
         }
         text
     }
+}
+
+/// Returns the commands of a line such as `a && b # remark`, and none for prose or a reference to the manual.
+fn split_commands(fix: &str) -> Vec<String> {
+    // `install` and `test` can also begin a sentence.
+    const STARTS: [&str; 11] = [
+        "chmod ",
+        "chown ",
+        "install -",
+        "kubectl ",
+        "mintmark ",
+        "mkdir ",
+        "sed ",
+        "systemctl ",
+        "test !",
+        "timedatectl ",
+        "touch ",
+    ];
+    let line = fix.split_once(" # ").map_or(fix, |(line, _)| line);
+    let is_command = STARTS.iter().any(|start| line.starts_with(start));
+    if !is_command
+        || line.starts_with("mintmark help ")
+        || line.contains('`')
+        || line.contains(", ")
+    {
+        return Vec::new();
+    }
+    line.split(" && ")
+        .map(|one| one.trim().to_owned())
+        .collect()
 }
 
 /// Advice shown when the key-encryption key is missing on a remote server.
@@ -267,12 +302,34 @@ fn print_findings(findings: &[Finding], context: &Context) -> Result<(), Failure
             let describe = |finding: &Finding| {
                 record! {
                     _: finding => flatten;
+                    "commands": finding.commands() => omit_empty;
                     _: finding.id => column("ID");
                 }
             };
             context
                 .output
                 .print_records(findings.iter().map(describe), "findings")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_command_line_has_commands() {
+        let commands = |fix: &str| Finding::ok("test", "").fix(fix).commands();
+        assert_eq!(
+            commands("chown a b && mintmark doctor # on ca1"),
+            ["chown a b", "mintmark doctor"]
+        );
+        for prose in [
+            "mintmark help MM-1012",
+            "only if it is lost: `mintmark cluster remove 3`",
+            "chmod 600 key, then restart",
+        ] {
+            assert!(commands(prose).is_empty(), "{prose}");
         }
     }
 }

@@ -35,7 +35,10 @@ fn a_restore_is_confirmed_by_the_command_that_the_finding_names() {
     let id = format!("spiffe://{}/minted", cluster.endpoints().trust_domain);
     let mint = format!("mintmark x509 mint --spiffe-id {id}");
     let next = next_commands(&machine, &mint, "MM-1325");
-    assert_eq!(next, commands(&advice)[..2]);
+    assert!(
+        advice.starts_with(&next[0]) && commands(&advice).contains(&next[1].as_str()),
+        "{advice}"
+    );
     machine.runs(&next[0].replace("FILE", "copy.jsonl"));
     machine.is_rid_of("restore");
     cluster.wait_until_issuing(None);

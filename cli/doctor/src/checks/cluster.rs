@@ -178,9 +178,9 @@ fn restore(status: &Status) -> Option<Finding> {
             "agents have SVIDs of which the servers have no record, as after a restore of their disks",
         )
         .fix(
-            "if you restored an older copy intentionally, run `mintmark cluster confirm-restore --audit FILE` \
-             with a copy of the audit log, or `mintmark cluster confirm-restore --accept-lost-denials` without \
-             one; otherwise, see `mintmark help MM-1325`",
+            "mintmark cluster confirm-restore --audit FILE # only if you restored an older copy intentionally; otherwise, \
+             see `mintmark help MM-1325`. FILE is a copy of the audit log. Without one, run `mintmark cluster \
+             confirm-restore --accept-lost-denials`",
         );
     Some(finding)
 }

@@ -76,8 +76,10 @@ pub async fn findings(
 fn refused_by_some(issuer: &str, problem: IssuerError) -> Finding {
     let what = format!("the issuer {issuer} {problem}");
     Finding::new(ISSUER_FINDING_ID, Severity::Warning, what)
-        .with_reason("external services such as AWS, Google and Azure reject tokens with this issuer")
-        .fix("mintmark cluster settings --jwt-issuer https://id.example.org # with your own host name")
+        .with_reason(
+            "external services such as AWS, Google and Azure reject tokens with this issuer",
+        )
+        .fix("mintmark cluster settings --jwt-issuer URL # such as https://id.example.org")
 }
 
 /// Queries the issuer as an external service would.
