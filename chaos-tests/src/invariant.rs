@@ -102,7 +102,21 @@ pub struct InvariantInput<'a> {
     pub world: &'a WorldState,
 }
 
+/// The part of a cluster's life that a property spans.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    Life,
+    /// From one restore or recovery to the next.
+    Epoch,
+    /// From one outage of the whole cluster to the next.
+    Service,
+}
+
 pub trait Invariant {
+    fn scope(&self) -> Scope {
+        Scope::Life
+    }
+
     /// Its name, a sentence.
     fn name(&self) -> &'static str;
 
@@ -124,12 +138,15 @@ pub trait Invariant {
 }
 
 /// All properties, for one run.
-pub struct Invariants(Vec<Box<dyn Invariant>>);
+pub struct Invariants {
+    all: Vec<Box<dyn Invariant>>,
+    pub is_service_suspended: bool,
+}
 
 impl Invariants {
     /// All of them.
     pub fn all() -> Self {
-        Self(vec![
+        let all: Vec<Box<dyn Invariant>> = vec![
             Box::<one_leader_at_a_time::OneLeaderAtATime>::default(),
             Box::<positions_only_rise::PositionsOnlyRise>::default(),
             Box::<equal_position_equal_state::EqualPositionEqualState>::default(),
@@ -171,12 +188,25 @@ impl Invariants {
             Box::<service_resumes::ServiceResumes>::default(),
             Box::new(failing_servers_release_proxies::FailingServersReleaseProxies),
             Box::new(doctor_reports_outages::DoctorReportsOutages),
-        ])
+        ];
+        Self {
+            all,
+            is_service_suspended: false,
+        }
+    }
+
+    /// Makes the properties of this scope forget what they have seen.
+    pub fn restart(&mut self, scope: Scope) {
+        for (old, new) in self.all.iter_mut().zip(Self::all().all) {
+            if old.scope() == scope {
+                *old = new;
+            }
+        }
     }
 
     /// The names of all properties.
     pub fn names(&self) -> Vec<&'static str> {
-        self.0.iter().map(|one| one.name()).collect()
+        self.all.iter().map(|one| one.name()).collect()
     }
 
     /// Checks all after a step.
@@ -224,7 +254,10 @@ impl Invariants {
         input: InvariantInput<'_>,
         holds: impl Fn(&mut dyn Invariant) -> Result<(), String>,
     ) -> Result<(), InvariantViolation> {
-        for one in &mut self.0 {
+        for one in &mut self.all {
+            if self.is_service_suspended && one.scope() == Scope::Service {
+                continue;
+            }
             holds(one.as_mut())
                 .map_err(|what| InvariantViolation::new(one.name(), input.at, what))?;
         }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mintmark_events::document::LeafDocument;
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::clock::{Clock as _, Timestamp};
 use mintmark_identity::statement::TrustDomainKeyPin;
@@ -22,6 +23,7 @@ use rustls_pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
 
 use crate::sim::agent::UID_BASE;
+use crate::sim::archive::BUNDLE_WIDTH;
 use crate::sim::clock::SimClock;
 use crate::sim::consumers::{ConsumerId, Credential, Delivery};
 use crate::sim::operator::OperatorOrder;
@@ -194,6 +196,17 @@ pub struct Oracle {
     pub doctor_reports: BTreeMap<String, DoctorReport>,
     /// The SPIFFE ID path of each entry that was ordered, by key.
     pub entry_paths: BTreeMap<String, String>,
+    /// The hashes of the SVIDs in the logs of earlier epochs.
+    pub earlier_svids: BTreeSet<Vec<u8>>,
+    /// The entry bundles that the archive has lost for good.
+    pub lost_bundles: BTreeSet<u64>,
+    /// The authorities that existed while all servers had a clock that was ahead, which makes their SVIDs appear expired.
+    pub expired_early: BTreeSet<String>,
+    pub reverted_disks: usize,
+    /// The log at the previous audit.
+    previous_log: Vec<Vec<u8>>,
+    /// The number of calls that were checked and forgotten.
+    forgotten_calls: usize,
     entry_ids: BTreeMap<String, String>,
 }
 
@@ -287,6 +300,58 @@ impl Oracle {
         leaves.filter(|leaf| !leaf.action.ends_with(".continued"))
     }
 
+    /// Returns the log as `mintmark audit tail --from 0 -o json` would have printed it.
+    pub fn audit_copy(&self) -> String {
+        let longest = self.leaves.values().max_by_key(|leaves| leaves.len());
+        let documents = (0..)
+            .zip(longest.unwrap())
+            .map(|(index, leaf)| LeafDocument::decode(index, leaf).unwrap());
+        documents
+            .map(|one| serde_json::to_string(&one).unwrap() + "\n")
+            .collect()
+    }
+
+    pub fn start_audit(&mut self) {
+        self.previous_log = std::mem::take(&mut self.leaves)
+            .into_values()
+            .max_by_key(Vec::len)
+            .unwrap_or_default();
+        self.local_events.clear();
+    }
+
+    /// Returns the auditor's own copy of the log, up to the last event that has expired or is lost.
+    pub fn unavailable_events(&self, dropped: u64, released: u64) -> Vec<Vec<u8>> {
+        let lost = self
+            .lost_bundles
+            .range(..released / BUNDLE_WIDTH as u64)
+            .next_back()
+            .map_or(0, |index| (*index as usize + 1) * BUNDLE_WIDTH);
+        self.previous_log
+            .iter()
+            .take(lost.max(dropped as usize))
+            .cloned()
+            .collect()
+    }
+
+    /// The next audit may no longer find the end of this log.
+    pub fn record_loss_of_events(&mut self) {
+        let accepted = self
+            .longest_log()
+            .filter(|leaf| leaf.decision == "accepted");
+        let hashes: Vec<_> = accepted
+            .filter_map(|leaf| Some(leaf.issuance?.svid_hash))
+            .collect();
+        self.earlier_svids.extend(hashes);
+    }
+
+    /// Starts new call histories. A restore may undo calls, and the checker can handle only a few for each key.
+    pub fn forget_calls(&mut self) {
+        self.forgotten_calls += std::mem::take(&mut self.record_order).len();
+        self.attempts.clear();
+        self.heard_leaves.clear();
+        self.entry_ids.retain(|key, _| key.starts_with("agent-"));
+    }
+
     /// Records the start of an operator's call.
     pub fn asked(&mut self, at: Duration, machine: &str, order: &OperatorOrder) -> usize {
         if let OperatorOrder::CreateEntry { key, path, .. } = order {
@@ -298,12 +363,14 @@ impl Oracle {
             invoked: at,
             answered: None,
         });
-        self.record_order.len() - 1
+        self.forgotten_calls + self.record_order.len() - 1
     }
 
     /// An operator was told.
     pub fn record_answer(&mut self, at: Duration, ticket: usize, answer: OperatorAnswer) {
-        self.record_order[ticket].answered = Some((at, answer));
+        if let Some(index) = ticket.checked_sub(self.forgotten_calls) {
+            self.record_order[index].answered = Some((at, answer));
+        }
     }
 
     /// Records the leaves that a follower of the log received.

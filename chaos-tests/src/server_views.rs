@@ -126,6 +126,14 @@ impl ServerViews {
         told
     }
 
+    /// Returns true if an authority signs on this server that a removed server knows.
+    pub fn signs_with_exposed_key(&self, name: &str) -> bool {
+        let view = &self.servers[name];
+        view.authorities.iter().any(|one| {
+            one.state() == AuthorityState::Active && one.prepared_at_ms < view.server_left_at_ms
+        })
+    }
+
     /// Whether these servers, with so many voters, all run, follow one leader, and have equal states.
     ///
     /// # Errors
@@ -160,14 +168,6 @@ impl ServerViews {
             }
             if view.servers.values().any(|is_leaving| *is_leaving) {
                 return Err(format!("{name} knows servers {:?}", view.servers));
-            }
-            let is_known = |one: &Authority| {
-                one.state() == AuthorityState::Active && one.prepared_at_ms < view.server_left_at_ms
-            };
-            if view.authorities.iter().any(is_known) {
-                return Err(format!(
-                    "on {name} an authority signs that a removed server knows"
-                ));
             }
             if (view.position, &view.audit_root) != (views[0].position, &views[0].audit_root) {
                 return Err(format!(

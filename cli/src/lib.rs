@@ -20,6 +20,7 @@ mod without_daemons;
 
 use std::any::TypeId;
 use std::ffi::OsString;
+use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -50,12 +51,11 @@ const AGENT_WORKER_THREADS_MAX: usize = 2;
 
 /// Parses the command line. Directory flags override socket variables, which may refer to another cluster. A selected
 /// local cluster overrides a remote cluster that is set only in the environment.
-fn parse() -> Result<Cli, clap::Error> {
-    let line: Vec<_> = std::env::args_os().collect();
-    let mut command = with_lenient_variables(args::command_for(&line));
-    let matches = command.try_get_matches_from_mut(&line);
+fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
+    let mut command = with_lenient_variables(args::command_for(line));
+    let matches = command.try_get_matches_from_mut(line);
     let matches = matches.map_err(|mut error| {
-        args::hints::add_suggestions(&mut error, &line);
+        args::hints::add_suggestions(&mut error, line);
         error
     })?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
@@ -175,8 +175,8 @@ fn parse_and_execute(is_plugin: bool) -> ExitCode {
             Err(error) => report_usage(&error),
         };
     }
-    match parse() {
-        Ok(cli) => execute(cli.global.color, run(cli)),
+    match parse(&std::env::args_os().collect::<Vec<_>>()) {
+        Ok(cli) => execute(cli.global.color, async { run(cli, Host::os()).await }),
         Err(error) => report_usage(&error),
     }
 }
@@ -239,11 +239,26 @@ fn wrong_usage(error: &clap::Error) -> String {
     text.replacen("error:", &code, 1).trim_end().to_owned()
 }
 
-async fn run(cli: Cli) -> Result<u8, Failure> {
+/// Runs a command line on this host, and returns its exit status.
+///
+/// # Errors
+/// Returns the failure that [`main`] would print.
+pub fn run_on(
+    host: Host,
+    line: Vec<OsString>,
+) -> Pin<Box<dyn Future<Output = Result<u8, Failure>>>> {
+    Box::pin(async move {
+        let cli = parse(&line)
+            .map_err(|error| Failure::new(WRONG_USAGE, Exit::Usage, error.to_string()))?;
+        run(cli, host).await
+    })
+}
+
+async fn run(cli: Cli, host: Host) -> Result<u8, Failure> {
     let output = Output::new(cli.global.output)
         .with_headers(!cli.global.no_headers)
         .with_html(cli.global.html);
-    let context = &Context::new(Host::os(), output, cli.global.args);
+    let context = &Context::new(host, output, cli.global.args);
     match cli.command {
         #[cfg(feature = "daemons")]
         Command::Init(args) => return daemons::init::run(args, context).await,

@@ -124,6 +124,7 @@ impl CosignerService {
         self.signers.each_ref().map(WitnessSigner::key)
     }
 
+    /// Returns the routes of the C2SP tlog-witness protocol.
     pub fn router(self: Arc<Self>) -> Router {
         Router::new()
             .route("/add-checkpoint", post(add_checkpoint))

@@ -7,4 +7,6 @@ mod cosigner;
 mod server;
 mod witness_store;
 
+pub use self::cosigner::CosignerService;
 pub use self::server::Witness;
+pub use self::witness_store::WitnessStore;

@@ -152,7 +152,7 @@ impl WitnessStore {
         Ok(signers)
     }
 
-    pub fn log_file_path(&self, log: &str, extension: &str) -> PathBuf {
+    pub(crate) fn log_file_path(&self, log: &str, extension: &str) -> PathBuf {
         self.folder
             .join(format!("{}{extension}", log_name_hash(log)))
     }

@@ -1,4 +1,4 @@
-//! Seeds that found bugs, with their stories. A later change of the planner may lead a seed
+//! Seeds of the fault scripts that found bugs, with their stories. A later change of the planner may lead a seed
 //! elsewhere, so each bug also has a test of its own.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
@@ -8,7 +8,6 @@ use std::sync::Mutex;
 use std::thread;
 
 use chaos_tests::real_processes::binary::simulator_binary;
-use chaos_tests::sim::partner::FIRST_PARTNER_SEED;
 
 /// Seed 101: server 2 had not yet applied an entry that server 1 had acknowledged, and rejected an
 /// update to it as not found. A server now confirms with the quorum before it reports this
@@ -205,7 +204,12 @@ fn pinned_seeds_hold_every_property() {
     let next = || seeds.lock().unwrap().pop();
     let run_some = || {
         while let Some(seed) = next() {
-            print!("{}", simulate(seed, &[]));
+            let script = match seed {
+                A_REJECTED_HANDSHAKE_HID_A_REVOCATION => "partner-faults",
+                A_REMOVED_SERVER_CALLED_THE_UPSTREAM => "key-service-faults",
+                _ => "faults",
+            };
+            print!("{}", simulate(seed, &["--script", script]));
         }
     };
     let cores = thread::available_parallelism().map_or(1, usize::from);
@@ -218,8 +222,8 @@ fn pinned_seeds_hold_every_property() {
 
 #[test]
 fn a_partner_that_only_polls_follows_a_rotation_and_the_removal_of_a_server() {
-    for seed in [FIRST_PARTNER_SEED, FIRST_PARTNER_SEED + 1] {
-        let trace = simulate(seed, &["--calm", "--trace"]);
+    for seed in [1_000_000_000, 1_000_000_001] {
+        let trace = simulate(seed, &["--script=partner-faults", "--calm", "--trace"]);
         let polls = trace.matches("polls server-");
         assert!(polls.count() > 3, "seed {seed}");
     }

@@ -5,8 +5,8 @@
 use std::process::Command;
 
 use chaos_tests::real_processes::binary::simulator_binary;
-use chaos_tests::sim::key_services::FIRST_KEY_SERVICE_SEED;
 use chaos_tests::sim::plan::SimulationPlan;
+use chaos_tests::sim::plan::scripts::Script;
 use serde_json::{Value, json};
 
 /// Asserts that the simulator finds no violation, and returns its last line of output.
@@ -27,7 +27,7 @@ fn report(arguments: &[&str]) -> Value {
 
 #[test]
 fn a_calm_run_holds_every_property_and_gives_everybody_an_identity() {
-    let report = report(&["--seed", "1", "--calm"]);
+    let report = report(&["--seed", "1", "--script=faults", "--calm"]);
     assert!(report["svids"].as_u64().unwrap() > 100, "{report}");
     assert_eq!(report["coverage"], json!({}));
 }
@@ -60,11 +60,11 @@ fn a_run_with_failing_key_services_holds_every_property() {
             && !shape.hybrid
             && shape.conditions.is_none()
     };
-    let mut seeds = (FIRST_KEY_SERVICE_SEED..).step_by(4);
+    let mut seeds = (2_000_000_000..).step_by(4);
     let seed = seeds
-        .find(|seed| is_quick(&SimulationPlan::from_seed(*seed)))
+        .find(|seed| is_quick(&Script::KeyServiceFaults.plan(*seed)))
         .unwrap();
-    let report = report(&["--seed", &seed.to_string()]);
+    let report = report(&["--script=key-service-faults", "--seed", &seed.to_string()]);
     let mut faults = report["coverage"].as_object().unwrap().keys();
     assert!(faults.any(|kind| kind.contains("key")), "{report}");
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use chaos_tests::sim::plan::scripts::Script;
 use chaos_tests::sim::plan::{
     FaultTarget, OperatorAction, PlannedFault, PlannedFaultKind, SimulationPlan,
 };
@@ -18,7 +19,7 @@ const SERVERS: u8 = 3;
 
 /// A cluster of three with many agents, which loses all power once.
 fn outage(seed: u64) -> SimulationPlan {
-    let mut plan = SimulationPlan::from_seed(seed);
+    let mut plan = Script::Faults.plan(seed);
     plan.shape.servers = SERVERS.into();
     plan.shape.spares = 0;
     plan.shape.agents = AGENTS;

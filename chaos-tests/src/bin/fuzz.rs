@@ -30,13 +30,15 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use chaos_tests::panics::EXIT_UNDECIDED;
+use chaos_tests::sim::archive::bucket::CREDENTIALS;
+use chaos_tests::sim::history::{Feature, History, Step};
 use chaos_tests::sim::plan::scripts::Script;
 use chaos_tests::sim::plan::{FAULT_KINDS, SimulationPlan};
 use chaos_tests::sim::power_cuts::{self, PowerCut};
 use chaos_tests::sim::run::compromise::{compromise_plan, run_compromise};
 use chaos_tests::sim::run::run;
 use chaos_tests::sim::situations::{RELEASE, SITUATIONS};
-use clap::{ArgGroup, Parser, ValueEnum as _};
+use clap::{Parser, ValueEnum as _};
 use nix::time::ClockId;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -51,7 +53,6 @@ const PROGRESS_MIN: Duration = Duration::from_millis(5);
 
 /// Seeded simulations of whole trust domains.
 #[derive(Debug, Parser)]
-#[command(group = ArgGroup::new("scriptable").args(["seed", "power_cut", "power_cuts"]))]
 struct Arguments {
     /// Run this one seed, here, and print what came of it.
     #[arg(long, group = "one")]
@@ -65,14 +66,33 @@ struct Arguments {
     /// Of one run: print the daemons' log messages too (RUST_LOG filters them).
     #[arg(long, requires = "one")]
     log: bool,
-    /// With --seed: without faults.
-    #[arg(long, requires = "seed")]
+    /// With --seed: use these features instead of the drawn ones.
+    #[arg(
+        long,
+        requires = "seed",
+        conflicts_with = "script",
+        value_delimiter = ','
+    )]
+    features: Option<Vec<Feature>>,
+    /// With --seed: take these steps instead of the drawn ones.
+    #[arg(
+        long,
+        requires = "seed",
+        conflicts_with = "script",
+        value_delimiter = ','
+    )]
+    steps: Option<Vec<Step>>,
+    /// Run just enough seeds to cover every allowed pair of features and steps.
+    #[arg(long, conflicts_with_all = ["one", "seeds", "script", "power_cuts"])]
+    all_pairs: bool,
+    /// With --seed and --script: without faults.
+    #[arg(long, requires = "seed", requires = "script")]
     calm: bool,
     /// With --seed: remove a compromised server while a node is offline.
     #[arg(long, requires = "seed", conflicts_with = "calm")]
     compromise: bool,
-    /// With --seed or power cuts: run this fixed schedule of faults and actions.
-    #[arg(long, requires = "scriptable", conflicts_with_all = ["calm", "compromise"])]
+    /// Run this script instead of the seed's history.
+    #[arg(long, conflicts_with = "compromise")]
     script: Option<Script>,
     /// Of one run: print one line of JSON.
     #[arg(long, requires = "one", hide = true)]
@@ -103,25 +123,27 @@ struct Arguments {
 /// The case that one process runs.
 #[derive(Debug, Clone)]
 enum Case {
-    Seed(u64),
+    Seed(u64, Option<Script>),
     PowerCut(PowerCut, Option<Script>),
 }
 
 impl Case {
     /// How its process is told.
     fn arguments(&self) -> String {
-        match self {
-            Self::Seed(seed) => format!("--seed {seed}"),
-            Self::PowerCut(cut, script) => match script.and_then(|one| one.to_possible_value()) {
-                Some(script) => format!("--power-cut {cut} --script {}", script.get_name()),
-                None => format!("--power-cut {cut}"),
-            },
+        let (case, script) = match self {
+            Self::Seed(seed, script) => (format!("--seed {seed}"), script),
+            Self::PowerCut(cut, script) => (format!("--power-cut {cut}"), script),
+        };
+        match script.and_then(|one| one.to_possible_value()) {
+            Some(script) => format!("{case} --script {}", script.get_name()),
+            None => case,
         }
     }
 
     fn plan(&self) -> SimulationPlan {
         match self {
-            Self::Seed(seed) => SimulationPlan::from_seed(*seed),
+            Self::Seed(seed, None) => History::from_seed(*seed).plan(*seed),
+            Self::Seed(seed, Some(script)) => script.plan(*seed),
             Self::PowerCut(cut, script) => SimulationPlan {
                 power_cut: Some(cut.clone()),
                 ..power_cut_plan(*script)
@@ -140,7 +162,7 @@ fn power_cut_plan(script: Option<Script>) -> SimulationPlan {
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Seed(seed) => write!(f, "seed {seed}"),
+            Self::Seed(seed, _) => write!(f, "seed {seed}"),
             Self::PowerCut(cut, _) => write!(f, "power cut {cut}"),
         }
     }
@@ -157,6 +179,8 @@ struct Report {
     digest: String,
     coverage: BTreeMap<String, u64>,
     situations: BTreeMap<String, u64>,
+    /// The pairs of features and steps in histories that passed.
+    pairs: BTreeSet<String>,
     virtual_seconds: f64,
     svids: usize,
     leaves: usize,
@@ -164,14 +188,31 @@ struct Report {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    for (name, value) in CREDENTIALS {
+        // SAFETY: no other thread has started.
+        #[expect(
+            unsafe_code,
+            reason = "commands read the bucket's credentials from the environment"
+        )]
+        unsafe {
+            std::env::set_var(name, value)
+        };
+    }
+    let seed_case = |seed| Case::Seed(seed, arguments.script);
     let cut = arguments.power_cut.clone();
     let cut = cut.map(|cut| Case::PowerCut(cut, arguments.script));
-    match cut.or(arguments.seed.map(Case::Seed)) {
+    match cut.or(arguments.seed.map(seed_case)) {
         Some(case) => one(&case, &arguments),
         None => match arguments.power_cuts {
             Some(most) => lose_power(most, &arguments),
+            None if arguments.all_pairs => many(
+                History::covering_seeds(arguments.from)
+                    .into_iter()
+                    .map(seed_case),
+                &arguments,
+            ),
             None => {
-                let seeds = (0..arguments.seeds).map(|n| Case::Seed(arguments.from + n));
+                let seeds = (0..arguments.seeds).map(|n| seed_case(arguments.from + n));
                 many(seeds, &arguments)
             }
         },
@@ -215,8 +256,12 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
         let filter: Targets = filter.parse().unwrap();
         tracing_subscriber::fmt()
             .with_max_level(LevelFilter::TRACE)
-            .with_writer(std::io::stderr)
+            // Standard error is redirected while a simulated operator runs a command.
+            .with_writer(std::fs::File::from(
+                nix::unistd::dup(std::io::stderr()).unwrap(),
+            ))
             .with_timer(SimulatedTime)
+            .with_ansi(false)
             .finish()
             .with(filter)
             .init();
@@ -227,8 +272,13 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
         plan.without_faults()
     } else if arguments.compromise {
         compromise_plan(plan.shape.seed)
-    } else if let (Some(script), Case::Seed(seed)) = (arguments.script, case) {
-        script.plan(*seed)
+    } else if let Some(drawn) = plan.shape.history {
+        let features = arguments
+            .features
+            .clone()
+            .map_or(drawn.features, BTreeSet::from_iter);
+        let steps = arguments.steps.clone().unwrap_or(drawn.steps);
+        History { features, steps }.plan(plan.shape.seed)
     } else {
         plan
     };
@@ -243,6 +293,13 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
             .violation
             .as_ref()
             .map(|violation| violation.property.to_owned()),
+        pairs: plan
+            .shape
+            .history
+            .iter()
+            .filter(|_| outcome.violation.is_none())
+            .flat_map(History::pairs)
+            .collect(),
         digest: outcome.digest,
         coverage: named(&outcome.coverage),
         situations: named(&outcome.situations),
@@ -335,6 +392,8 @@ struct Tally {
     undecided: Vec<String>,
     coverage: BTreeMap<String, u64>,
     situations: BTreeMap<String, u64>,
+    /// The pairs of features and steps in histories that passed.
+    pairs: BTreeSet<String>,
     svids: usize,
     leaves: usize,
     virtual_seconds: f64,
@@ -380,7 +439,7 @@ fn many(cases: impl Iterator<Item = Case> + Send, arguments: &Arguments) -> Exit
         }
     });
     let tally = tally.into_inner().expect("no thread panicked");
-    conclude(&tally, began.elapsed(), arguments.power_cuts.is_some())
+    conclude(&tally, began.elapsed(), arguments)
 }
 
 fn same(case: &Case, report: &Report, again: &Report) -> Result<(), String> {
@@ -438,6 +497,7 @@ fn note(tally: &Mutex<Tally>, case: &Case, result: Result<Report, String>) {
         Ok(report) => {
             add(&mut tally.coverage, &report.coverage);
             add(&mut tally.situations, &report.situations);
+            tally.pairs.extend(report.pairs.iter().cloned());
             tally.svids += report.svids;
             tally.leaves += report.leaves;
             tally.virtual_seconds += report.virtual_seconds;
@@ -465,7 +525,28 @@ fn add(sums: &mut BTreeMap<String, u64>, counts: &BTreeMap<String, u64>) {
     }
 }
 
-fn conclude(tally: &Tally, took: Duration, is_scripted: bool) -> ExitCode {
+/// Prints the covered pairs or the missing ones, whichever are fewer. Returns true if none is missing.
+fn report_pairs(seen: &BTreeSet<String>) -> bool {
+    let allowed = History::allowed_pairs();
+    let (covered, missing): (Vec<_>, Vec<_>) =
+        allowed.iter().partition(|pair| seen.contains(*pair));
+    println!(
+        "pairs of features and steps: {} of {} covered",
+        covered.len(),
+        allowed.len()
+    );
+    let (label, pairs) = if covered.len() < missing.len() {
+        ("covered", &covered)
+    } else {
+        ("missing", &missing)
+    };
+    for pair in pairs {
+        println!("  {label}: {pair}");
+    }
+    missing.is_empty()
+}
+
+fn conclude(tally: &Tally, took: Duration, arguments: &Arguments) -> ExitCode {
     let runs = tally.runs();
     println!(
         "{runs} runs in {:.0} s: {} good, {} bad; {:.1} virtual hours, {} SVIDs, {} leaves",
@@ -488,8 +569,9 @@ fn conclude(tally: &Tally, took: Duration, is_scripted: bool) -> ExitCode {
     let seen: BTreeSet<&str> = seen.map(String::as_str).collect();
     let wanted = FAULT_KINDS.iter().chain(&SITUATIONS);
     let untried: Vec<&&str> = wanted
-        .filter(|kind| !is_scripted && !seen.contains(**kind))
+        .filter(|kind| arguments.script == Some(Script::Faults) && !seen.contains(**kind))
         .collect();
+    let lacks_pairs = !tally.pairs.is_empty() && !report_pairs(&tally.pairs);
     // Few seeds need not have everything.
     let demanded = runs >= 100;
     if !untried.is_empty() {
@@ -507,6 +589,8 @@ fn conclude(tally: &Tally, took: Duration, is_scripted: bool) -> ExitCode {
     // The line that test runners end with.
     println!("{} passed, {} failed", tally.good, tally.bad.len());
     ExitCode::from(u8::from(
-        !tally.bad.is_empty() || (demanded && !untried.is_empty()),
+        !tally.bad.is_empty()
+            || (demanded && !untried.is_empty())
+            || (arguments.all_pairs && lacks_pairs),
     ))
 }

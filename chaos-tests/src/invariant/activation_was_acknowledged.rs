@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 use crate::sim::world::WorldState;
 
 /// The property, and authorities that were seen active.
@@ -39,6 +39,10 @@ fn serves(world: &WorldState, agent_id: &str, authority: &Authority) -> Option<b
 }
 
 impl Invariant for ActivationWasAcknowledged {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "activation was acknowledged"
     }

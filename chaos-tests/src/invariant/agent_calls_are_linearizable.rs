@@ -22,16 +22,16 @@ impl Invariant for AgentCallsAreLinearizable {
         for (machine, agent) in &seen.world.agent_ids {
             let token = OperatorOrder::AgentToken(machine.clone());
             let made = asked.iter().find(|one| one.order == token);
-            calls.extend(made.map(|made| ObservedCall {
+            calls.push(ObservedCall {
                 key: agent,
                 op: AgentOp::Attest {
                     key: 0,
                     repeatable: false,
                     issue: true,
                 },
-                invoked: made.invoked,
+                invoked: made.map(|made| made.invoked).unwrap_or_default(),
                 answered: None,
-            }));
+            });
         }
         check_each_key_linearizable("agent", calls, AgentModel)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mintmark_tlog::{Frontier, leaf_hash};
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 
 /// The property, and the roots that were seen, by the number of leaves below.
 #[derive(Default)]
@@ -24,6 +24,10 @@ impl AuditLogIsOne {
 }
 
 impl Invariant for AuditLogIsOne {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "the audit log is one"
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mintmark_proto::mintmark::state::v1::AuthorityState;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 
 #[derive(Default)]
 pub struct BundlesKeepLiveAuthorities {
@@ -15,6 +15,10 @@ pub struct BundlesKeepLiveAuthorities {
 }
 
 impl Invariant for BundlesKeepLiveAuthorities {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "bundles keep live authorities"
     }
@@ -29,6 +33,7 @@ impl Invariant for BundlesKeepLiveAuthorities {
                 .authorities
                 .iter()
                 .filter(|authority| authority.state() == AuthorityState::Retired)
+                .filter(|authority| !input.world.oracle.expired_early.contains(&authority.id))
                 .map(|authority| authority.id.as_str())
                 .collect();
             for id in &retired {

@@ -3,11 +3,15 @@
 
 use mintmark_doctor::finding::{Finding, Severity};
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 
 pub struct DoctorReportsOutages;
 
 impl Invariant for DoctorReportsOutages {
+    fn scope(&self) -> Scope {
+        Scope::Service
+    }
+
     fn name(&self) -> &'static str {
         "doctor reports every outage"
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use mintmark_state::StatePosition;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 
 type Fingerprint = (u64, Vec<u8>, u64, [usize; 4]);
 
@@ -19,6 +19,10 @@ pub struct EqualPositionEqualState {
 }
 
 impl Invariant for EqualPositionEqualState {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "equal position, equal state"
     }

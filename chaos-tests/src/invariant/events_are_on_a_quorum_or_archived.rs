@@ -4,27 +4,43 @@
 //! afterwards. At the end, those copies must equal the log, which `audit_log_is_one` verifies, and a majority must read all
 //! other events from their own stores. The servers' record of what is archived plays no part.
 
+use mintmark_state::State;
 use mintmark_tlog::leaf_hash;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 use crate::sim::archive::{BUNDLE_WIDTH, Objects, durable_objects, find_tile, split_bundle};
 
 #[derive(Default)]
 pub struct EventsAreOnAQuorumOrArchived {
     /// The released events, as the archive held them at their release.
     released: Vec<Vec<u8>>,
+    /// The number of events that earlier epochs released.
+    first: Option<usize>,
 }
 
 impl Invariant for EventsAreOnAQuorumOrArchived {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "every event is on a quorum or in the archive"
     }
 
     fn after_step(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         for (name, view) in input.servers.changed() {
-            while (self.released.len() as u64) < view.released {
-                let first = self.released.len();
-                let events = read_bundle(&durable_objects(input.world), first / BUNDLE_WIDTH);
+            // A server that has just started may not have applied its log yet.
+            if view.audit_size == 0 {
+                continue;
+            }
+            let start = *self.first.get_or_insert(view.released as usize);
+            while start + self.released.len() < view.released as usize {
+                let first = start + self.released.len();
+                let directory =
+                    input.world.servers[name].read(|state| log_directory(state, first as u64));
+                let mut objects = durable_objects(input.world);
+                objects.retain(|path, _| path.contains(&directory));
+                let events = read_bundle(&objects, first / BUNDLE_WIDTH);
                 let events = events
                     .map_err(|problem| format!("{name} releases event {first}, but {problem}"))?;
                 self.released.extend(events);
@@ -36,16 +52,19 @@ impl Invariant for EventsAreOnAQuorumOrArchived {
     fn at_end(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         let oracle = &input.world.oracle;
         let shortest = oracle.leaves.values().min_by_key(|log| log.len());
-        let Some(log) = shortest.filter(|_| input.shape.archive.is_some()) else {
+        let Some(log) = shortest.filter(|_| !oracle.local_events.is_empty()) else {
             return Ok(());
         };
+        let start = self.first.unwrap_or(0);
         let servers = oracle.local_events.values();
-        for (index, event) in (0_u64..).zip(log) {
+        for (index, event) in (0_u64..).zip(log).skip(start) {
             let copies = servers
                 .clone()
                 .filter(|local| local.contains(&index))
                 .count();
-            if self.released.get(index as usize) != Some(event) && copies <= servers.len() / 2 {
+            if self.released.get(index as usize - start) != Some(event)
+                && copies <= servers.len() / 2
+            {
                 return Err(format!(
                     "event {index} is not archived, and is on {copies} of {} servers",
                     servers.len()
@@ -56,12 +75,21 @@ impl Invariant for EventsAreOnAQuorumOrArchived {
         match oracle
             .local_events
             .iter()
-            .find(|(_, local)| local.contains(&0))
+            .find(|(_, local)| local.contains(&0) && input.shape.history.is_none())
         {
             Some((name, _)) => Err(format!("{name} has not deleted the released events")),
             None => Ok(()),
         }
     }
+}
+
+/// Returns the directory of the log that archived this event.
+fn log_directory(state: &State, event: u64) -> String {
+    let mut parts = state.audit_storage().parts.iter();
+    parts
+        .rfind(|part| part.first <= event)
+        .map(|part| format!("/{}/", part.log))
+        .unwrap_or_default()
 }
 
 fn read_bundle(objects: &Objects, index: usize) -> Result<Vec<Vec<u8>>, &'static str> {

@@ -14,6 +14,7 @@ impl Invariant for EvictedAgentsGetNothing {
 
     fn at_end(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         let mut evicted: BTreeMap<String, u64> = BTreeMap::new();
+        let mut expected_holds = input.world.oracle.reverted_disks;
         let accepted = input.world.oracle.longest_log();
         for leaf in accepted.filter(|leaf| leaf.decision == "accepted") {
             let agent = match &leaf.issuance {
@@ -27,7 +28,7 @@ impl Invariant for EvictedAgentsGetNothing {
                 "agent.attest" => {
                     evicted.remove(agent);
                 }
-                // No server of a simulation loses what the cluster has.
+                "cluster.hold" if expected_holds > 0 => expected_holds -= 1,
                 "cluster.hold" => {
                     return Err(format!("leaf {} holds issuing for {agent}", leaf.index));
                 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 
 /// A server notices a loss of contact within 10 s, and closes the connection after the next request.
 const LIMIT: Duration = Duration::from_secs(15);
@@ -10,6 +10,10 @@ const LIMIT: Duration = Duration::from_secs(15);
 pub struct FailingServersReleaseProxies;
 
 impl Invariant for FailingServersReleaseProxies {
+    fn scope(&self) -> Scope {
+        Scope::Service
+    }
+
     fn name(&self) -> &'static str {
         "a server that cannot issue releases its proxies"
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 use crate::server_views::is_leader;
 
 /// The property, and the last entry that was seen applied in each term.
@@ -13,6 +13,10 @@ pub struct LeadersHaveWhatIsApplied {
 }
 
 impl Invariant for LeadersHaveWhatIsApplied {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "leaders have what is applied"
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 
 /// The property, and whose each id is.
 #[derive(Default)]
@@ -11,6 +11,10 @@ pub struct NodeIdsAreFresh {
 }
 
 impl Invariant for NodeIdsAreFresh {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "node ids are fresh"
     }

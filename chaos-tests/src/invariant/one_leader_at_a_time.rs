@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 use crate::server_views::{ServerView, is_leader};
 
 /// The property, who led in each term, and who began after a greater id.
@@ -16,6 +16,10 @@ pub struct OneLeaderAtATime {
 }
 
 impl Invariant for OneLeaderAtATime {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "in a term, leaders give way only to greater ids"
     }

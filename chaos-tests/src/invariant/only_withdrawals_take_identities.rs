@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::withdrawals::{has_lapsed, withdrawals, withdraws};
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 use crate::sim::consumers::{ConsumerId, ConsumerKind, Credential, Delivery};
 
 #[derive(Default)]
@@ -15,6 +15,10 @@ pub struct OnlyWithdrawalsTakeIdentities {
 }
 
 impl Invariant for OnlyWithdrawalsTakeIdentities {
+    fn scope(&self) -> Scope {
+        Scope::Service
+    }
+
     fn name(&self) -> &'static str {
         "only a withdrawal takes an identity away"
     }

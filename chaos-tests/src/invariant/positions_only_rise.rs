@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mintmark_state::StatePosition;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 
 #[derive(Clone, Copy)]
 struct Last {
@@ -19,10 +19,14 @@ struct Last {
 /// The property, and where each server was.
 #[derive(Default)]
 pub struct PositionsOnlyRise {
-    last: BTreeMap<String, Last>,
+    last: BTreeMap<u64, Last>,
 }
 
 impl Invariant for PositionsOnlyRise {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "positions only rise"
     }
@@ -36,7 +40,7 @@ impl Invariant for PositionsOnlyRise {
                 audit_size: view.audit_size,
                 bundle_sequence: view.bundle_sequence,
             };
-            let Some(before) = self.last.insert(name.clone(), now) else {
+            let Some(before) = self.last.insert(view.node_id, now) else {
                 continue;
             };
             let state_fell = now.position < before.position

@@ -21,8 +21,10 @@ impl Invariant for ReleasedSvidsAreInTheLog {
             }
         }
         let oracle = &input.world.oracle;
+        let is_due =
+            |at, hash: &[u8]| at <= oracle.audited_at && !oracle.earlier_svids.contains(hash);
         let received = oracle.record_svid.iter();
-        for one in received.filter(|one| one.at <= oracle.audited_at) {
+        for one in received.filter(|one| is_due(one.at, &one.svid_hash)) {
             let Ok(svid) = &one.verified else { continue };
             let leaves = accepted.get(one.svid_hash.as_slice());
             let [(subject, issuance)] = leaves.map_or(&[][..], Vec::as_slice) else {
@@ -46,7 +48,7 @@ impl Invariant for ReleasedSvidsAreInTheLog {
         for token in oracle
             .tokens
             .iter()
-            .filter(|one| one.at <= oracle.audited_at)
+            .filter(|one| is_due(one.at, &one.svid_hash))
         {
             let leaves = accepted.get(token.svid_hash.as_slice());
             // Two tokens of one second, audience and subject are the same bytes before the signature.

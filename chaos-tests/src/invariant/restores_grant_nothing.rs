@@ -16,7 +16,7 @@ use mintmark_events::document::LeafDocument;
 use mintmark_state::State;
 use mintmark_state::testing::next_epoch;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 
 /// The interval between the first backups. It doubles whenever `BACKUPS_MAX` is reached.
 const FIRST_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,6 +50,10 @@ impl RestoresGrantNothing {
 }
 
 impl Invariant for RestoresGrantNothing {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "restores grant nothing"
     }
@@ -58,7 +62,7 @@ impl Invariant for RestoresGrantNothing {
         if input.at < self.next {
             return Ok(());
         }
-        if self.backups.len() == BACKUPS_MAX {
+        if self.backups.len() >= BACKUPS_MAX {
             let backups = std::mem::take(&mut self.backups).into_iter();
             self.backups = backups.step_by(2).collect();
             self.interval *= 2;
@@ -72,7 +76,12 @@ impl Invariant for RestoresGrantNothing {
         self.back_up(input);
         let logs = input.world.oracle.leaves.values();
         let log = logs.max_by_key(|leaves| leaves.len());
-        check_restores(&self.backups, log.map_or(&[], Vec::as_slice))
+        check_restores(&self.backups, log.map_or(&[], Vec::as_slice))?;
+        // A history continues. Its next step is compared with the oldest state, and with this one.
+        let last = self.backups.pop();
+        self.backups.truncate(1);
+        self.backups.extend(last);
+        Ok(())
     }
 }
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Invariant, InvariantInput};
-use crate::sim::clock::SIMULATION_START;
+use super::{Invariant, InvariantInput, Scope};
 use crate::sim::consumers::{ConsumerId, Credential};
 
 #[derive(Default)]
@@ -13,6 +12,10 @@ pub struct ServiceResumes {
 }
 
 impl Invariant for ServiceResumes {
+    fn scope(&self) -> Scope {
+        Scope::Service
+    }
+
     fn name(&self) -> &'static str {
         "consumers are served once their dependencies return"
     }
@@ -23,7 +26,7 @@ impl Invariant for ServiceResumes {
             return Ok(());
         }
         let (now, before) = (
-            SIMULATION_START.saturating_add(at),
+            world.time.origin().saturating_add(at),
             std::mem::take(&mut self.waiting_since),
         );
         for (consumer, held) in &world.oracle.consumers {

@@ -7,14 +7,14 @@ use std::path::Path;
 
 use mintmark_runtime::disk::Disk as _;
 
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 use crate::sim::disk::SimDisk;
 use crate::sim::server::SINK_PATH;
 
 #[derive(Default)]
 pub struct SinksMissNothing {
-    /// The number of released events when each server became a voter.
-    released_at_join: BTreeMap<String, u64>,
+    /// The number of released events when each server joined, by node ID.
+    released_at_join: BTreeMap<u64, u64>,
 }
 
 /// Returns the size of the log that a copy has reached. The copy must start at or before `first_max`.
@@ -48,15 +48,21 @@ pub fn copied_leaf_count(disk: &SimDisk, first_max: u64) -> Result<u64, String> 
 }
 
 impl Invariant for SinksMissNothing {
+    fn scope(&self) -> Scope {
+        Scope::Epoch
+    }
+
     fn name(&self) -> &'static str {
         "sinks miss nothing"
     }
 
     fn after_step(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         for (name, view) in input.servers.changed() {
-            if view.status.voters.contains(&view.node_id) {
+            let is_non_voter =
+                input.world.non_voters.contains(name) && view.servers.contains_key(&view.node_id);
+            if is_non_voter || view.status.voters.contains(&view.node_id) {
                 self.released_at_join
-                    .entry(name.clone())
+                    .entry(view.node_id)
                     .or_insert(view.released);
             }
         }
@@ -65,7 +71,13 @@ impl Invariant for SinksMissNothing {
 
     fn at_end(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         for (name, leaves) in &input.world.oracle.leaves {
-            let first_max = self.released_at_join.get(name).copied().unwrap_or(0);
+            let first_max = input
+                .servers
+                .servers()
+                .get(name)
+                .and_then(|view| self.released_at_join.get(&view.node_id))
+                .copied()
+                .unwrap_or(0);
             let copied = copied_leaf_count(&input.world.machines[name].disk(), first_max);
             let copied = copied.map_err(|problem| format!("in the copy on {name}, {problem}"))?;
             if copied < leaves.len() as u64 {

@@ -21,7 +21,7 @@ use crate::server_views::{ServerView, ServerViews};
 use crate::sim::agent::RACER_PREFIX;
 use crate::sim::machine::SimMachine;
 use crate::sim::operator::OperatorOrder;
-use crate::sim::plan::SimulationPlan;
+use crate::sim::plan::scripts::Script;
 use crate::sim::remote_operator::RoleTrial;
 use crate::sim::role_changes::RoleChange;
 use crate::sim::server::SINK_PATH;
@@ -54,7 +54,7 @@ impl Scene {
     fn look<T>(&self, servers: &ServerViews, look: impl FnOnce(InvariantInput<'_>) -> T) -> T {
         look(InvariantInput {
             at: Duration::ZERO,
-            shape: &SimulationPlan::from_seed(1).shape,
+            shape: &Script::Faults.plan(1).shape,
             servers,
             world: &self.0.lock(),
         })

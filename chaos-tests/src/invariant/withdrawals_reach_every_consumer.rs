@@ -5,9 +5,8 @@
 use std::time::Duration;
 
 use super::withdrawals::{has_lapsed, withdrawals, withdraws};
-use super::{Invariant, InvariantInput};
+use super::{Invariant, InvariantInput, Scope};
 use crate::oracle::OperatorAnswer;
-use crate::sim::clock::SIMULATION_START;
 use crate::sim::consumers::{ConsumerId, ConsumerKind, Credential};
 use crate::sim::operator::OperatorOrder;
 use crate::sim::world::WorldState;
@@ -21,6 +20,10 @@ const HOLD_LIMIT: Duration = Duration::from_millis(500);
 pub struct WithdrawalsReachEveryConsumer;
 
 impl Invariant for WithdrawalsReachEveryConsumer {
+    fn scope(&self) -> Scope {
+        Scope::Service
+    }
+
     fn name(&self) -> &'static str {
         "a withdrawal reaches every consumer"
     }
@@ -30,7 +33,7 @@ impl Invariant for WithdrawalsReachEveryConsumer {
         if world.truth.sampled_at != at {
             return Ok(());
         }
-        let now = SIMULATION_START.saturating_add(at);
+        let now = world.time.origin().saturating_add(at);
         for record in withdrawals(world) {
             let Some((done_at, OperatorAnswer::Done)) = record.answered else {
                 continue;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::accounts::UserAccount;
@@ -21,10 +22,12 @@ use node_agent::workload::path_lookup::{Device, ResolvedPath};
 use node_agent::workload::procfs::{FileId, OverflowIds, ProcessIds, ProcessInfo};
 use node_agent::workload::unix::{UnixAttestor, UnixOptions};
 use node_agent::{Agent, Config};
+use tokio::time::timeout;
 
 use super::attestor::ServiceAttestor;
 use super::consumers::{RETRY_DELAY, broker};
 use super::local_faults::{AttestorFault, SharedLocalFaults};
+use super::machine_certificate::{self, CERTIFIED_NODE};
 use super::plan::RunParameters;
 use super::server::{API_PORT, TRUST_DOMAIN};
 use super::workload;
@@ -108,12 +111,20 @@ impl ProcessInfo for SimProc {
 pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -> turmoil::Result {
     world.record_process_start(&name);
     world.lock().oracle.record_machine_end(&name);
-    let (token, pin) = world
+    let is_history = shape.history.is_some();
+    let is_certified = is_history && name == CERTIFIED_NODE;
+    let (evidence, pin) = world
         .wait_for(|inner| {
-            let token = inner.agent_tokens.get(&name)?.clone();
-            let pin = inner.oracle.pin?;
+            let evidence = if is_certified {
+                machine_certificate::evidence()
+            } else {
+                AttestationEvidence::JoinToken(inner.agent_tokens.get(&name)?.clone())
+            };
+            // In a history, a pin changes only when the operator is told to change it.
+            let configured = inner.agent_pins.get(&name).filter(|_| is_history);
+            let pin = configured.copied().or(inner.oracle.pin)?;
             inner.agent_pins.insert(name.clone(), pin);
-            Some((token, pin))
+            Some((evidence, pin))
         })
         .await;
     let machine = world.machine(&name);
@@ -123,7 +134,7 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
         .map(|n| Address::new(&format!("server-{n}"), API_PORT).expect("a good address"))
         .collect();
     let mut config = Config::in_dir(domain, servers, Path::new("/agent"));
-    config.evidence = AttestationEvidence::JoinToken(token);
+    config.evidence = evidence;
     config.trust_domain_key = Some(pin);
     config.broker = Some(broker::options(&name));
     config.workload.unix = UnixOptions {
@@ -140,7 +151,9 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
     let socket = config.socket_path.clone();
     world.trace_event(&name, "starts");
     let at = world.time.elapsed();
-    world.lock().oracle.record_attestation_start(at, &name);
+    if !is_history || !is_certified && machine.start_count() == 1 {
+        world.lock().oracle.record_attestation_start(at, &name);
+    }
     let mut agent = match Agent::start_with_attestors(host.clone(), config, workloads).await {
         Ok(agent) => agent,
         Err(error) => {
@@ -172,7 +185,16 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
         );
         tokio::task::spawn_local(life);
     }
-    let error = agent.wait_for_failure().await;
+    let error = loop {
+        if let Ok(error) = timeout(Duration::from_secs(1), agent.wait_for_failure()).await {
+            break error;
+        }
+        let errors = &mut world.lock().agent_errors;
+        match agent.server_refusal_message() {
+            Some(refusal) => errors.insert(name.clone(), refusal),
+            None => errors.remove(&name),
+        };
+    };
     agent.stop().await;
     world.lock().agents.remove(&name);
     let reason = format!("ended: {}", describe_with_causes(&error));

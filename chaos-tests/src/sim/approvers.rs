@@ -84,6 +84,11 @@ pub async fn act_at_random(
     let actions = if shape.people == 0 { 0 } else { ACTIONS_MAX };
     for _ in 0..actions {
         tokio::time::sleep(Duration::from_millis(draws.gen_range(GAP_MS))).await;
+        if shape.history.is_some() && consensus.read(|state| state.approval_rule().is_some()) {
+            world
+                .wait_for(|inner| inner.are_approvers_busy.then_some(()))
+                .await;
+        }
         let is_governed = |state: &State| state.governance_enabled_at().is_some();
         if consensus.read(is_governed) {
             let (actor, body) = next_command(&world, &consensus, &mut draws);

@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ca_server::config::RawConfig;
 use mintmark_consensus::{Consensus, RaftRole};
 use mintmark_proto::mintmark::cluster::v1::ChangeSettingsRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -17,17 +16,18 @@ use mintmark_proto::spire::entry::BatchDeleteEntryRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_state::State;
-use serde_json::{from_value, json};
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::transport::Channel;
 
-use self::bucket::{BUCKET_MACHINE, BUCKET_NAME, BUCKET_PORT, CA_FILE};
+use self::bucket::{BUCKET_MACHINE, BUCKET_PORT, CA_FILE};
 use super::disk::SimDisk;
 use super::operator::ANSWER_WAIT_MAX;
 use super::server::FIRST_SERVER;
 use super::world::{SharedWorld, WorldState};
 
-/// Seeds from this one on have an archive. Lower seeds keep the histories that they had without it.
-pub const FIRST_ARCHIVE_SEED: u64 = 3_000_000_000;
+pub const BUCKET_URL: &str = "s3://audit/logs";
 pub const ARCHIVE_DIRECTORY: &str = "/archive";
 /// How long servers keep events.
 pub const WINDOW: Duration = Duration::from_secs(6);
@@ -50,18 +50,18 @@ pub enum ArchiveKind {
 }
 
 impl ArchiveKind {
-    pub fn configure(self, config: &mut RawConfig) {
+    pub fn configure(self, config: &mut Value) {
         let mut table = match self {
             Self::Directory => json!({ "url": format!("file://{ARCHIVE_DIRECTORY}") }),
             Self::Bucket | Self::WriteOnceBucket => json!({
-                "url": format!("s3://{BUCKET_NAME}/logs"),
+                "url": BUCKET_URL,
                 "endpoint": format!("https://{BUCKET_MACHINE}:{BUCKET_PORT}"),
                 "region": "us-east-1",
                 "ca_file": CA_FILE,
             }),
         };
         table["interval"] = "2s".into();
-        config.audit.archive = Some(from_value(table).unwrap());
+        config["audit"]["archive"] = table;
     }
 }
 
@@ -142,11 +142,11 @@ pub async fn local_events(server: &Consensus, log: &[Vec<u8>]) -> BTreeSet<u64> 
     indexes
 }
 
-/// While this server leads, sets the window and then adds events. Refused deletions cost far less CPU time than SVIDs.
+/// While this server leads, sets the window and then adds events.
 pub async fn generate_events(world: &SharedWorld, name: &str, server: Consensus, socket: PathBuf) {
     let sockets = Arc::new(world.machine(name).sockets());
     let admin = create_channel(sockets, DialTarget::Unix(socket), ChannelOptions::default());
-    let (mut cluster, mut entries) = (ClusterClient::new(admin.clone()), EntryClient::new(admin));
+    let mut cluster = ClusterClient::new(admin.clone());
     let has_window = |state: &State| {
         state
             .settings()
@@ -165,13 +165,15 @@ pub async fn generate_events(world: &SharedWorld, name: &str, server: Consensus,
             };
             let _ = timeout(ANSWER_WAIT_MAX, cluster.change_settings(request)).await;
         }
-        let ids = (0..EVENTS_PER_REQUEST)
-            .map(|n| format!("absent-{n}"))
-            .collect();
-        let _ = timeout(
-            ANSWER_WAIT_MAX,
-            entries.batch_delete_entry(BatchDeleteEntryRequest { ids }),
-        )
-        .await;
+        let _ = timeout(ANSWER_WAIT_MAX, add_events(&admin, EVENTS_PER_REQUEST)).await;
     }
+}
+
+/// Refused deletions cost far less CPU time than SVIDs.
+pub async fn add_events(admin: &Channel, count: usize) -> Result<(), Status> {
+    let ids = (0..count).map(|n| format!("absent-{n}")).collect();
+    EntryClient::new(admin.clone())
+        .batch_delete_entry(BatchDeleteEntryRequest { ids })
+        .await
+        .map(drop)
 }

@@ -16,13 +16,16 @@ pub const SIMULATION_START: Timestamp = Timestamp::from_unix_secs(1_767_225_600)
 
 /// The time that all machines share, for code that runs between two steps as well.
 #[derive(Debug, Clone, Default)]
-pub struct SimTime(Arc<AtomicI64>);
+pub struct SimTime {
+    elapsed_ms: Arc<AtomicI64>,
+    skipped_ms: Arc<AtomicI64>,
+}
 
 impl SimTime {
     /// Notes how far the simulation has come. Called after each step.
     pub fn advance_to(&self, elapsed: Duration) {
         let millis = i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX);
-        self.0.store(millis, Ordering::SeqCst);
+        self.elapsed_ms.store(millis, Ordering::SeqCst);
     }
 
     /// How far the simulation has come.
@@ -33,15 +36,28 @@ impl SimTime {
             .flatten()
         {
             Some(elapsed) => elapsed,
-            None => {
-                Duration::from_millis(u64::try_from(self.0.load(Ordering::SeqCst)).unwrap_or(0))
-            }
+            None => Duration::from_millis(
+                u64::try_from(self.elapsed_ms.load(Ordering::SeqCst)).unwrap_or(0),
+            ),
         }
+    }
+
+    /// Moves all wall clocks forward. Timers do not notice.
+    pub fn skip(&self, gap: Duration) {
+        self.skipped_ms
+            .fetch_add(gap.as_millis() as i64, Ordering::SeqCst);
+    }
+
+    /// The date from which [`Self::elapsed`] counts since the last skip.
+    pub fn origin(&self) -> Timestamp {
+        Timestamp::from_unix_millis(
+            SIMULATION_START.unix_millis() + self.skipped_ms.load(Ordering::SeqCst),
+        )
     }
 
     /// The true date.
     pub fn now(&self) -> Timestamp {
-        SIMULATION_START.saturating_add(self.elapsed())
+        self.origin().saturating_add(self.elapsed())
     }
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState};
 
-use super::clock::SIMULATION_START;
 use super::consumers::Credential;
 use super::faults::ActiveFaults;
 use super::run::leader;
@@ -155,7 +154,8 @@ impl GroundTruth {
         self.sampled_at = at;
         self.has_slow_conditions = faults.has_slow_conditions();
         self.servers.retain(|name, _| members.contains(&name));
-        let leader = leader(views).filter(|leader| can_commit(leader, at, faults, views));
+        let leader = leader(views)
+            .filter(|leader| can_commit(leader, world.time.now().unix_millis(), faults, views));
         let status = leader
             .as_ref()
             .map(|leader| &views.servers()[leader].status);
@@ -190,14 +190,13 @@ impl GroundTruth {
 }
 
 /// Returns true if the leader reaches a majority of the voters, and has an authority to sign with.
-fn can_commit(leader: &str, at: Duration, faults: &ActiveFaults, views: &ServerViews) -> bool {
+fn can_commit(leader: &str, now_ms: i64, faults: &ActiveFaults, views: &ServerViews) -> bool {
     let view = &views.servers()[leader];
     let voters = &view.status.voters;
     let reached = views
         .servers()
         .iter()
         .filter(|(name, one)| voters.contains(&one.node_id) && faults.can_talk(leader, name));
-    let now_ms = SIMULATION_START.saturating_add(at).unix_millis();
     reached.count() > voters.len() / 2
         && view.authorities.iter().any(|one| {
             (one.kind(), one.state()) == (AuthorityKind::X509, AuthorityState::Active)
@@ -262,7 +261,7 @@ impl NodeTruth {
             .max();
         self.served_until = self
             .served_until
-            .max(expiry.map(|time| time.since(SIMULATION_START)));
+            .max(expiry.map(|time| time.since(world.time.origin())));
         // Servers do not learn of a failing attestor.
         let since = self
             .served_until

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::middleware::map_request;
-use ca_server::config::RawConfig;
 use mintmark_identity::entropy::SeededEntropy;
 use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::pem;
@@ -25,14 +24,13 @@ use mintmark_runtime::Host;
 use mintmark_runtime::disk::{Disk as _, MODE_DIRECTORY, MODE_SECRET};
 use mintmark_upstreams::key_service::KeyServiceAuthority;
 use rustls::ServerConfig;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 
 use super::clock::SIMULATION_START;
 use super::disk::SimDisk;
 use super::https::{create_tls, serve_https};
+use super::plan::RunParameters;
 
-/// Seeds from this one on have key services. Lower seeds keep the histories that they had without them.
-pub const FIRST_KEY_SERVICE_SEED: u64 = 2_000_000_000;
 pub const KEY_SERVICE_MACHINES: [&str; 2] = [ROOT_MACHINE, "key-service-2"];
 /// The longest delay between a server's retries, which follows a rejection, and a minute for all that follows.
 pub const RECOVERY_LIMIT: Duration = Duration::from_secs(360);
@@ -120,17 +118,21 @@ impl KeyServices {
         }
     }
 
-    pub fn configure(&self, config: &mut RawConfig) {
-        for name in KEY_SERVICE_MACHINES {
-            let key = from_value(key_table(name, name)).unwrap();
-            config.kek.services.insert(name.to_owned(), key);
+    pub fn configure(&self, config: &mut Value, shape: &RunParameters) {
+        for name in KEY_SERVICE_MACHINES
+            .into_iter()
+            .filter(|_| shape.key_services)
+        {
+            config["kek"]["services"][name] = key_table(name, name);
         }
-        let upstream = json!({ "key_service": {
-            "certificate": ROOT_FILE,
-            "signing_key": key_table(ROOT_MACHINE, "root"),
-            "ml_dsa_key": self.hybrid.then(|| key_table(ROOT_MACHINE, "root-ml-dsa")),
-        }});
-        config.upstream = Some(from_value(upstream).unwrap());
+        if shape.upstream {
+            let upstream = &mut config["upstream"]["key_service"];
+            *upstream =
+                json!({ "certificate": ROOT_FILE, "signing_key": key_table(ROOT_MACHINE, "root") });
+            if self.hybrid {
+                upstream["ml_dsa_key"] = key_table(ROOT_MACHINE, "root-ml-dsa");
+            }
+        }
     }
 
     /// Serves one of them until its machine stops.
@@ -196,7 +198,7 @@ fn create_root(trust_domain: &str, key: &FakeKey, ml_dsa_key: Option<&FakeKey>) 
         TrustDomain::parse(trust_domain).unwrap(),
         SeededEntropy::new(0),
     );
-    let validity = Validity::issued_at(SIMULATION_START, Duration::from_hours(24 * 365));
+    let validity = Validity::issued_at(SIMULATION_START, Duration::from_hours(24 * 365 * 20));
     let root = pin!(authority.create_root(&domain, validity, &entropy));
     let Poll::Ready(root) = root.poll(&mut Context::from_waker(Waker::noop())) else {
         unreachable!("a fake key without a delay never waits");

@@ -5,11 +5,13 @@
 //!
 //! The processes themselves are defined in other modules.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mintmark_identity::entropy::SeededEntropy;
 use mintmark_runtime::Host;
+use mintmark_runtime::disk::{Disk as _, MODE_DIRECTORY, MODE_SECRET};
 use mintmark_runtime::testing::MemoryNetwork;
 
 use super::clock::{SimClock, SimTime};
@@ -61,6 +63,18 @@ impl SimMachine {
 
     pub fn disk(&self) -> SimDisk {
         self.0.disk.lock().unwrap().clone()
+    }
+
+    pub fn write_file(&self, path: &str, content: impl AsRef<[u8]>) {
+        let (disk, path) = (self.disk(), Path::new(path));
+        disk.create_dir_all(path.parent().unwrap(), MODE_DIRECTORY)
+            .unwrap();
+        disk.write_atomic(path, content.as_ref(), MODE_SECRET)
+            .unwrap();
+    }
+
+    pub fn read_file(&self, path: &str) -> Vec<u8> {
+        self.disk().read(Path::new(path)).unwrap()
     }
 
     /// Its Unix sockets, as far as a process of root sees them.

@@ -35,7 +35,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::agent::UID_BASE;
-use super::archive::local_events;
+use super::archive::{add_events, local_events};
 use super::attestor::first_entry_selectors;
 use super::federation::{FOREIGN_DOMAIN, delete_federation, federate};
 use super::post_quantum::migrate;
@@ -133,6 +133,8 @@ pub enum OperatorOrder {
     Taint(AuthorityId),
     /// Revoke an authority.
     Revoke(AuthorityId),
+    /// Add this many events to the audit log.
+    AddEvents(usize),
     /// Read the whole audit log.
     ReadLog,
     /// Decide about roles.
@@ -292,6 +294,9 @@ async fn obey(
             Ok(OperatorAnswer::Done)
         }
         OperatorOrder::ReadAgent { agent } => read_agent(admin, agent).await,
+        OperatorOrder::AddEvents(count) => add_events(admin, *count)
+            .await
+            .map(|()| OperatorAnswer::Done),
         OperatorOrder::ReadLog => read_log(world, admin, machine).await,
         OperatorOrder::ReadAuthorities => read_authorities(admin).await,
         OperatorOrder::Rule(ruling) => role_changes::apply_role_change(world, admin, ruling).await,
@@ -566,15 +571,24 @@ async fn read_log(
     admin: &Channel,
     machine: &str,
 ) -> Result<OperatorAnswer, Status> {
+    let server = world.lock().servers[machine].clone();
+    let (dropped, released) = server.read(|state| {
+        (
+            state.audit_storage().dropped,
+            state.audit_storage().released,
+        )
+    });
+    let mut leaves = world.lock().oracle.unavailable_events(dropped, released);
     let mut stream = AuditClient::new(admin.clone())
-        .tail(TailRequest::default())
+        .tail(TailRequest {
+            start: leaves.len() as u64,
+            ..TailRequest::default()
+        })
         .await?
         .into_inner();
-    let mut leaves = Vec::new();
     while let Some(chunk) = stream.message().await? {
         leaves.extend(chunk.leaves);
     }
-    let server = world.lock().servers[machine].clone();
     if server.read(|state| state.audit_storage().released > 0) {
         let local = local_events(&server, &leaves).await;
         world

@@ -19,9 +19,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 
 use super::world::SharedWorld;
 
-/// Seeds from this one up to those with key services have a partner. Lower seeds keep the histories that they had without one.
-pub const FIRST_PARTNER_SEED: u64 = 1_000_000_000;
-/// CA TTL in those runs. It leaves room for a full wait before the activation deadline.
+/// CA TTL in its runs. It leaves room for a full wait before the activation deadline.
 pub const PARTNER_CA_TTL_SECONDS: u64 = 400;
 pub const PARTNER_MACHINE: &str = "partner";
 pub const BUNDLE_ENDPOINT_PORT: u16 = 8443;

@@ -17,14 +17,13 @@ use mintmark_proto::mintmark::state::v1::PqMode;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::archive::{ArchiveFault, ArchiveKind, FIRST_ARCHIVE_SEED};
+use self::scripts::Script;
+use super::archive::{ArchiveFault, ArchiveKind};
 use super::conditions::SlowConditions;
-use super::key_services::{
-    FIRST_KEY_SERVICE_SEED, KEY_SERVICE_MACHINES, KeyServiceFault, RECOVERY_LIMIT,
-};
+use super::history::{Feature, History};
+use super::key_services::{KEY_SERVICE_MACHINES, KeyServiceFault, RECOVERY_LIMIT};
 use super::local_faults::AttestorFault;
-use super::partner::{FIRST_PARTNER_SEED, PARTNER_CA_TTL_SECONDS};
-use super::post_quantum::FIRST_POST_QUANTUM_SEED;
+use super::partner::PARTNER_CA_TTL_SECONDS;
 use super::power_cuts::PowerCut;
 use super::remote_operator::RoleTrial;
 use super::role_changes::RoleChange;
@@ -56,8 +55,10 @@ pub struct RunParameters {
     pub evicts: bool,
     /// Whether a federation partner polls the bundle endpoint.
     pub partner: bool,
-    /// Whether key services wrap the KEKs and hold the root key.
+    /// Whether key services wrap the KEKs.
     pub key_services: bool,
+    /// Whether a key service holds the root key.
+    pub upstream: bool,
     /// Where the audit log is archived. With an archive, servers keep only a short window.
     pub archive: Option<ArchiveKind>,
     /// A fault of the archive that follows the healing.
@@ -84,6 +85,20 @@ pub struct RunParameters {
     pub chaos: Duration,
     /// How long everything may take to heal after the last fault.
     pub healing: Duration,
+    /// `None` in a script.
+    pub history: Option<History>,
+}
+
+impl RunParameters {
+    pub fn has(&self, feature: Feature) -> bool {
+        self.history
+            .as_ref()
+            .is_some_and(|history| history.features.contains(&feature))
+    }
+
+    pub fn uses_key_services(&self) -> bool {
+        self.key_services || self.upstream
+    }
 }
 
 /// Some machines.
@@ -357,11 +372,58 @@ pub struct SimulationPlan {
 }
 
 impl SimulationPlan {
-    /// The plan of a seed.
-    pub fn from_seed(seed: u64) -> Self {
+    /// The faults and actions of one step of a history. Other steps change the members, and lose data.
+    pub fn for_step(shape: &RunParameters, seed: u64) -> Self {
+        let (shape, mut draws) = (
+            RunParameters {
+                seed,
+                ..shape.clone()
+            },
+            SmallRng::seed_from_u64(seed),
+        );
+        let mut faults = faults(&shape, &mut draws);
+        let mut actions = deeds(
+            &RunParameters {
+                workloads: 1,
+                ..shape.clone()
+            },
+            &mut draws,
+        );
+        actions.extend(roles::role_actions(&shape));
+        withdrawals(&shape, &mut actions);
+        power_cuts(&shape, &mut faults);
+        key_service_faults(&shape, &mut faults);
+        archive::extend_chaos(&shape, &mut faults);
+        service::extend_chaos(&shape, &mut faults, &mut actions);
+        faults.retain(|one| {
+            !matches!(
+                one.fault,
+                PlannedFaultKind::Rot(_)
+                    | PlannedFaultKind::Archive(ArchiveFault::Lost(_) | ArchiveFault::Altered(_))
+            )
+        });
+        // New nodes need the federation, and the model of the authorities knows only a new cluster.
+        actions.retain(|(.., one)| {
+            !matches!(
+                one,
+                OperatorAction::DeleteFederation | OperatorAction::ReadAuthorities
+            )
+        });
+        Self {
+            shape,
+            faults,
+            operator_actions: actions,
+            power_cut: None,
+        }
+    }
+
+    /// Random faults in a new cluster whose SVIDs last seconds, so that they coincide with renewals and rotations.
+    fn random_faults(script: Script, seed: u64) -> Self {
         let mut draws = SmallRng::seed_from_u64(seed);
-        let mut shape = shape(seed, &mut draws);
-        archive::extend_shape(&mut shape);
+        let mut shape = shape(script, seed, &mut draws);
+        if script == Script::ArchiveFaults {
+            archive::extend_shape(&mut shape);
+        }
         post_quantum::extend_shape(&mut shape);
         service::extend_shape(&mut shape);
         let mut faults = faults(&shape, &mut draws);
@@ -394,11 +456,13 @@ impl SimulationPlan {
     }
 }
 
-fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
+fn shape(script: Script, seed: u64, draws: &mut SmallRng) -> RunParameters {
     let servers = if draws.gen_ratio(1, 4) { 5 } else { 3 };
     let svid_ttl_seconds = draws.gen_range(8..20);
-    let key_services = (FIRST_KEY_SERVICE_SEED..FIRST_ARCHIVE_SEED).contains(&seed);
-    let partner = (FIRST_PARTNER_SEED..FIRST_KEY_SERVICE_SEED).contains(&seed);
+    let (key_services, partner) = (
+        script == Script::KeyServiceFaults,
+        script == Script::PartnerFaults,
+    );
     RunParameters {
         seed,
         servers,
@@ -418,6 +482,8 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
         evicts: seed % 4 == 1,
         partner,
         key_services,
+        upstream: key_services,
+        history: None,
         archive: None,
         archive_outage: None,
         ca_ttl_seconds: match partner {
@@ -428,7 +494,7 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
         agent_ttl_seconds: None,
         long_outage: None,
         hybrid: draws.gen_ratio(1, 8),
-        post_quantum: seed >= FIRST_POST_QUANTUM_SEED,
+        post_quantum: script == Script::PostQuantumFaults,
         snapshot_entries: draws.gen_range(20..80),
         latency_max_ms: draws.gen_range(2..40),
         conditions: SlowConditions::from_seed(seed),
@@ -723,7 +789,7 @@ const KEY_SERVICE_FAULTS: u32 = 3;
 
 /// Faults of one key service or both. During most of them, servers restart twice, the second time while sealed.
 fn key_service_faults(shape: &RunParameters, faults: &mut Vec<PlannedFault>) {
-    if !shape.key_services {
+    if !shape.uses_key_services() {
         return;
     }
     let mut draws = SmallRng::seed_from_u64(shape.seed ^ KEY_SERVICE_STREAM << 48);
@@ -771,12 +837,12 @@ mod tests {
 
     #[test]
     fn a_plan_follows_from_its_seed() {
-        assert_eq!(SimulationPlan::from_seed(7), SimulationPlan::from_seed(7));
-        assert_ne!(SimulationPlan::from_seed(7), SimulationPlan::from_seed(8));
+        assert_eq!(Script::Faults.plan(7), Script::Faults.plan(7));
+        assert_ne!(Script::Faults.plan(7), Script::Faults.plan(8));
     }
 
-    fn count_further_faults(first_seed: u64) -> usize {
-        let plans = (0..100).map(|n| SimulationPlan::from_seed(first_seed + n));
+    fn count_further_faults(script: Script) -> usize {
+        let plans = (0..100).map(|n| script.plan(n));
         let kinds = plans
             .flat_map(|plan| plan.faults)
             .map(|one| one.fault.kind());
@@ -787,12 +853,12 @@ mod tests {
 
     #[test]
     fn plans_with_key_services_have_five_more_faults() {
-        assert_eq!(count_further_faults(FIRST_KEY_SERVICE_SEED), 5);
+        assert_eq!(count_further_faults(Script::KeyServiceFaults), 5);
     }
 
     #[test]
     fn plans_with_an_archive_have_six_more_faults() {
-        assert_eq!(count_further_faults(FIRST_ARCHIVE_SEED), 6);
+        assert_eq!(count_further_faults(Script::ArchiveFaults), 6);
     }
 
     #[test]
@@ -800,7 +866,8 @@ mod tests {
         let mut kinds = std::collections::BTreeSet::new();
         for seed in 0..100 {
             kinds.extend(
-                SimulationPlan::from_seed(seed)
+                Script::Faults
+                    .plan(seed)
                     .faults
                     .iter()
                     .map(|planned| planned.fault.kind()),

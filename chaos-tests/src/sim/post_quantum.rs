@@ -14,9 +14,6 @@ use super::operator::{entry_id, item_status, linearizable_request, single_result
 use super::world::SharedWorld;
 use crate::oracle::OperatorAnswer;
 
-/// Seeds from this one turn `--pq full` on and off.
-pub const FIRST_POST_QUANTUM_SEED: u64 = 4_000_000_000;
-
 /// The user whose entries require post-quantum. It has no federation or other entries, which the requirement would hide.
 pub const STRICT_USER: u32 = 1;
 

@@ -96,6 +96,8 @@ pub fn power_cut_script() -> SimulationPlan {
             evicts: false,
             partner: false,
             key_services: false,
+            upstream: false,
+            history: None,
             archive: None,
             archive_outage: None,
             ca_ttl_seconds: 48,

@@ -1,6 +1,6 @@
 //! One run of one plan.
 //!
-//! A run has three phases: setup without faults; the planned faults and operator actions; and
+//! `life` runs a history. A script has three phases: setup without faults; the planned faults and operator actions; and
 //! healing, after which the cluster must have fully recovered and revocations must take effect
 //! immediately. Invariants are checked after each simulation step, or at the end if they need the
 //! complete run.
@@ -13,6 +13,7 @@ mod deletion_and_ban;
 mod evicting;
 mod federating;
 mod key_service_outage;
+mod life;
 mod long_outage;
 mod losing_power;
 mod migrating;
@@ -35,6 +36,7 @@ use super::agent::RACER_PREFIX;
 use super::disk::MachineEffects;
 use super::faults::{self, ActiveFaults};
 use super::ground_truth::SAMPLE_INTERVAL;
+use super::history::Feature;
 use super::key_services::{KEY_SERVICE_MACHINES, KeyServices};
 use super::machine::SimMachine;
 use super::operator::{KEYED_ENTRY_PREFIX, OperatorOrder};
@@ -45,6 +47,7 @@ use super::role_changes::RoleChange;
 use super::server::{FIRST_SERVER, TRUST_DOMAIN};
 use super::simulated_instant::SimulatedInstants;
 use super::situations::{LONG_ABSENCE, SituationCounts};
+use super::witness::{WITNESS_MACHINE, run_witness};
 use super::workload_secrets::secret_name;
 use super::world::SharedWorld;
 use super::{agent, remote_operator, server};
@@ -55,6 +58,8 @@ use crate::server_views::{ServerViews, is_leader};
 
 /// One step of the simulation.
 pub const STEP_DURATION: Duration = Duration::from_millis(5);
+/// Histories mostly wait, and each step has a fixed cost.
+const HISTORY_STEP_DURATION: Duration = Duration::from_millis(20);
 /// How long the set-up may take.
 const SETUP_LIMIT: Duration = Duration::from_secs(120);
 /// How long the simulation continues after healing. This is longer than a server distrusts a clock
@@ -96,7 +101,10 @@ pub struct RunOutcome {
 pub fn run(plan: &SimulationPlan) -> RunOutcome {
     crate::panics::install_hook();
     let mut simulation = Simulation::new(plan);
-    let violation = simulation.all().err();
+    let violation = match &plan.shape.history {
+        Some(history) => simulation.live(history).err(),
+        None => simulation.all().err(),
+    };
     simulation.outcome(violation)
 }
 
@@ -129,6 +137,7 @@ struct Simulation<'p> {
     /// Each machine's activity up to the healing phase.
     effects: BTreeMap<String, MachineEffects>,
     is_set_up: bool,
+    life: life::Life,
     /// The last that is dropped.
     instants: SimulatedInstants,
 }
@@ -220,7 +229,11 @@ impl<'p> Simulation<'p> {
         let mut sim = turmoil::Builder::new()
             .rng_seed(shape.seed)
             .simulation_duration(Duration::from_secs(100_000))
-            .tick_duration(STEP_DURATION)
+            .tick_duration(if shape.history.is_some() {
+                HISTORY_STEP_DURATION
+            } else {
+                STEP_DURATION
+            })
             .min_message_latency(Duration::from_millis(1))
             .max_message_latency(Duration::from_millis(shape.latency_max_ms))
             .repair_rate(1.0)
@@ -230,7 +243,15 @@ impl<'p> Simulation<'p> {
         let machines = server_names(shape).into_iter().chain(spare_names(shape));
         let agents = agent_names(shape).into_iter().chain(racer_names(shape));
         let partner = shape.partner.then(|| PARTNER_MACHINE.to_owned());
-        for name in machines.chain(agents).chain(people(shape)).chain(partner) {
+        let witness = shape
+            .has(Feature::Witness)
+            .then(|| WITNESS_MACHINE.to_owned());
+        for name in machines
+            .chain(agents)
+            .chain(people(shape))
+            .chain(partner)
+            .chain(witness)
+        {
             let machine = SimMachine::new(&name, shape.seed, world.time.clone());
             world.lock().machines.insert(name.clone(), machine);
             let (world, shape) = (world.clone(), shape.clone());
@@ -241,6 +262,10 @@ impl<'p> Simulation<'p> {
                 async move {
                     if is_server {
                         Box::pin(server::run_server(world, name, shape)).await
+                    } else if name == WITNESS_MACHINE {
+                        Box::pin(run_witness(world)).await
+                    } else if name == PARTNER_MACHINE && shape.history.is_some() {
+                        Box::pin(server::run_partner_server(world)).await
                     } else if name == PARTNER_MACHINE {
                         Box::pin(run_partner(world)).await
                     } else if name.starts_with(PERSON_PREFIX) {
@@ -251,7 +276,7 @@ impl<'p> Simulation<'p> {
                 }
             });
         }
-        if shape.key_services {
+        if shape.uses_key_services() {
             add_key_services(shape, &mut sim, &world);
         }
         if let Some(kind) = shape.archive {
@@ -278,6 +303,7 @@ impl<'p> Simulation<'p> {
             power_cuts: 0,
             effects: BTreeMap::new(),
             is_set_up: false,
+            life: life::Life::new(shape.seed),
             instants,
         }
     }
@@ -292,7 +318,7 @@ impl<'p> Simulation<'p> {
         self.wait_for_release()?;
         self.migrate_before_faults()?;
         self.world.trace_event("driver", "the chaos begins");
-        self.chaos()?;
+        self.chaos(self.plan)?;
         self.world.trace_event("driver", "the healing begins");
         self.heal()?;
         self.give_up_lost_servers()?;
@@ -382,7 +408,10 @@ impl<'p> Simulation<'p> {
 
     fn sample_ground_truth(&self, at: Duration) {
         let mut world = self.world.lock();
-        if !self.is_set_up || at < world.truth.sampled_at + SAMPLE_INTERVAL {
+        if !self.is_set_up
+            || self.invariants.is_service_suspended
+            || at < world.truth.sampled_at + SAMPLE_INTERVAL
+        {
             return;
         }
         let members: Vec<&String> = self
@@ -426,7 +455,8 @@ impl<'p> Simulation<'p> {
             let is_banned = self.world.lock().banned.contains(&name);
             // A joining server retries if no server was reachable.
             let is_new = spare_names(&self.plan.shape).contains(&name)
-                || !self.is_set_up && name.starts_with("server-");
+                || name.starts_with("server-")
+                    && !(self.is_set_up && self.node_ids.contains_key(&name));
             let is_joining = is_new && reason.starts_with("did not start");
             let is_lost = self.faults.has_lost_disk(&name) && self.endings(&name) > ROTTEN_TRIES;
             let is_over = is_banned || name.starts_with(RACER_PREFIX);
@@ -437,6 +467,9 @@ impl<'p> Simulation<'p> {
                 self.gone.insert(name);
             } else if (self.faults.may_end_by_itself(&name) && !differs) || is_joining {
                 self.ended.insert(name, at + RESTART_DELAY);
+            } else if self.invariants.is_service_suspended && name.starts_with("agent-") {
+                // The operator reads this, and it must show a way out.
+                self.world.lock().agent_errors.insert(name, reason);
             } else {
                 let seen = format!("{name} {reason}");
                 return Err(InvariantViolation::new(
@@ -582,11 +615,11 @@ impl<'p> Simulation<'p> {
             .collect()
     }
 
-    fn chaos(&mut self) -> Result<(), InvariantViolation> {
+    fn chaos(&mut self, plan: &SimulationPlan) -> Result<(), InvariantViolation> {
         let began = self.sim.elapsed();
         self.situations.begin(&self.views);
-        let mut faults = self.plan.faults.iter().peekable();
-        let mut deeds = self.plan.operator_actions.iter().peekable();
+        let mut faults = plan.faults.iter().peekable();
+        let mut deeds = plan.operator_actions.iter().peekable();
         while self.sim.elapsed() < began + self.plan.shape.chaos {
             self.step()?;
             self.situations.update(&self.views);
@@ -810,6 +843,15 @@ impl<'p> Simulation<'p> {
     fn is_healthy(&mut self) -> Result<(), String> {
         let (members, running) = self.members();
         self.views.check_agreement(&running, members)?;
+        if !self.life.may_rotation_wait(&self.plan.shape)
+            && let Some(name) = running
+                .iter()
+                .find(|name| self.views.signs_with_exposed_key(name))
+        {
+            return Err(format!(
+                "on {name} an authority signs that a removed server knows"
+            ));
+        }
         let inner = self.world.lock();
         let mut servers = inner.servers.keys();
         if let Some(name) = servers.find(|name| self.has_left(name) && !self.may_run_on(name)) {

@@ -5,24 +5,28 @@
 //!
 //! Not here: when it starts and crashes (`run`).
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use ca_server::Server;
-use ca_server::config::{
-    Config, RawConfig, RawJoin, RawListen, RawRaft, RawSettings, RawSinkFile, RawTtl,
-};
+use ca_server::config::{Config, RawConfig};
 use ca_server::restore::restore_from_survivor;
 use futures_util::future::{OptionFuture, join as join_futures};
-use mintmark_federation::settings::RawFederation;
+use mintmark_backup::age::AgeIdentity;
+use mintmark_identity::entropy::SeededEntropy;
 use mintmark_runtime::Host;
 use mintmark_runtime::error_text::describe_with_causes;
+use serde_json::{Value, json};
 
 use super::approvers;
 use super::archive::{bucket, generate_events};
+use super::history::Feature;
+use super::machine_certificate;
 use super::operator;
-use super::partner::BUNDLE_ENDPOINT_PORT;
+use super::partner::{BUNDLE_ENDPOINT_PORT, PARTNER_MACHINE};
 use super::plan::RunParameters;
 use super::probes::run_probes;
+use super::shell::run_shell;
 use super::world::SharedWorld;
 
 pub const API_PORT: u16 = 8081;
@@ -33,39 +37,42 @@ pub const FIRST_SERVER: &str = "server-1";
 pub const TRUST_DOMAIN: &str = "sim.example";
 /// Where a server copies the audit log to.
 pub const SINK_PATH: &str = "/audit.jsonl";
+pub const ADMIN_SOCKET: &str = "/run/admin.sock";
+pub const CONFIG_PATH: &str = "/etc/server.toml";
+pub const BACKUP_DIRECTORY: &str = "/backups";
+pub static BACKUP_KEY: LazyLock<AgeIdentity> =
+    LazyLock::new(|| AgeIdentity::generate(&SeededEntropy::new(0)).unwrap());
 
 /// One life of a server.
 pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) -> turmoil::Result {
     world.record_process_start(&name);
     let machine = world.machine(&name);
-    let join = if name == FIRST_SERVER {
-        None
-    } else {
+    let mut file = cluster_config(&name, &shape);
+    if world.lock().founder.as_ref() != Some(&name) {
         let (token, pin) = world
             .wait_for(|inner| inner.server_tokens.get(&name).cloned())
             .await;
         // Any member admits; an operator names one that runs.
         let member = world.lock().servers.keys().next().cloned();
         let member = member.unwrap_or_else(|| FIRST_SERVER.to_owned());
-        Some(RawJoin {
-            address: format!("{member}:{API_PORT}"),
-            token: Some(token),
-            token_file: None,
-            pin,
-        })
-    };
-    let mut config = config(&name, &shape, join);
+        file["join"] =
+            json!({ "address": format!("{member}:{API_PORT}"), "token": token, "pin": pin });
+    }
     if let Some(services) = &world.lock().key_services {
-        services.configure(&mut config);
+        services.configure(&mut file, &shape);
     }
-    if let Some(archive) = shape.archive {
-        archive.configure(&mut config);
-    }
-    let mut config = config.check(&|_| None).expect("the configuration is good");
+    let mut config = check(&file);
     if let Some(archive) = &mut config.audit_archive {
-        archive.environment = bucket::credentials();
+        archive.environment = bucket::CREDENTIALS.into_iter().collect();
     }
     let host = machine.start_process();
+    if shape.history.is_some() {
+        tokio::task::spawn_local(run_shell(world.clone(), name.clone(), host.clone()));
+    }
+    if world.lock().stopped.contains(&name) {
+        machine.write_file(CONFIG_PATH, toml::to_string(&file)?);
+        return std::future::pending().await;
+    }
     world.trace_event(&name, "starts");
     if world.lock().revived.contains_key(&name) {
         return Box::pin(run_revived(world, name, host, config)).await;
@@ -86,7 +93,7 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
         .insert(name.clone(), server.consensus().clone());
     let operator =
         operator::take_orders(world.clone(), name.clone(), server.admin_socket().clone());
-    let load = shape.archive.map(|_| {
+    let load = shape.archive.filter(|_| shape.history.is_none()).map(|_| {
         let (consensus, socket) = (server.consensus().clone(), server.admin_socket().clone());
         Box::pin(generate_events(&world, &name, consensus, socket))
     });
@@ -130,52 +137,64 @@ async fn run_revived(
     std::future::pending().await
 }
 
-fn config(name: &str, shape: &RunParameters, join: Option<RawJoin>) -> RawConfig {
-    let seconds = |seconds: u64| Some(format!("{seconds}s"));
-    RawConfig {
-        trust_domain: TRUST_DOMAIN.to_owned(),
-        data_dir: "/data".into(),
-        keys_dir: Some("/keys".into()),
-        name: Some(name.to_owned()),
-        listen: RawListen {
-            api: Some(format!("0.0.0.0:{API_PORT}")),
-            advertise_api: Some(format!("{name}:{API_PORT}")),
-            peer: Some(format!("0.0.0.0:{PEER_PORT}")),
-            advertise_peer: Some(format!("{name}:{PEER_PORT}")),
-            admin_socket: Some("/run/admin.sock".into()),
-            ..RawListen::default()
+/// The only server of another trust domain.
+pub async fn run_partner_server(world: SharedWorld) -> turmoil::Result {
+    let mut file = server_config(PARTNER_MACHINE, "partner.example");
+    file["federation"]["private_addresses"] = true.into();
+    let host = world.machine(PARTNER_MACHINE).start_process();
+    let mut server = Server::start(host.clone(), check(&file)).await?;
+    world.lock().partner_server = Some(server.consensus().clone());
+    tokio::task::spawn_local(run_shell(world, PARTNER_MACHINE.to_owned(), host));
+    Err(describe_with_causes(&server.wait_for_failure().await).into())
+}
+
+fn check(file: &Value) -> Config {
+    let raw: RawConfig = serde_json::from_value(file.clone()).unwrap();
+    raw.check(&|_| None).expect("the configuration is valid")
+}
+
+fn server_config(name: &str, trust_domain: &str) -> Value {
+    json!({
+        "trust_domain": trust_domain,
+        "data_dir": "/data",
+        "keys_dir": "/keys",
+        "name": name,
+        "listen": {
+            "api": format!("0.0.0.0:{API_PORT}"),
+            "advertise_api": format!("{name}:{API_PORT}"),
+            "peer": format!("0.0.0.0:{PEER_PORT}"),
+            "advertise_peer": format!("{name}:{PEER_PORT}"),
+            "admin_socket": ADMIN_SOCKET,
         },
-        ttl: RawTtl {
-            ca: seconds(shape.ca_ttl_seconds),
-            x509_svid: seconds(shape.svid_ttl_seconds),
-            jwt_svid: None,
-            agent_svid: shape.agent_ttl_seconds.and_then(seconds),
-        },
-        settings: RawSettings {
-            pq: shape.hybrid.then(|| "hybrid".to_owned()),
-            ..RawSettings::default()
-        },
-        join,
-        federation: RawFederation {
-            listen: shape
-                .partner
-                .then(|| format!("0.0.0.0:{BUNDLE_ENDPOINT_PORT}")),
-            url: shape
-                .partner
-                .then(|| format!("https://{name}:{BUNDLE_ENDPOINT_PORT}")),
-            ..RawFederation::default()
-        },
-        audit: ca_server::config::RawAudit {
-            file: vec![RawSinkFile {
-                path: SINK_PATH.into(),
-                ..RawSinkFile::default()
-            }],
-            ..ca_server::config::RawAudit::default()
-        },
-        raft: RawRaft {
-            snapshot_entries: Some(shape.snapshot_entries),
-            ..RawRaft::default()
-        },
-        ..RawConfig::default()
+    })
+}
+
+fn cluster_config(name: &str, shape: &RunParameters) -> Value {
+    let mut file = server_config(name, TRUST_DOMAIN);
+    file["audit"]["file"] = json!([{ "path": SINK_PATH }]);
+    file["raft"]["snapshot_entries"] = shape.snapshot_entries.into();
+    if shape.history.is_some() {
+        machine_certificate::configure(&mut file);
+    } else {
+        file["ttl"]["ca"] = format!("{}s", shape.ca_ttl_seconds).into();
+        file["ttl"]["x509_svid"] = format!("{}s", shape.svid_ttl_seconds).into();
     }
+    if let Some(seconds) = shape.agent_ttl_seconds {
+        file["ttl"]["agent_svid"] = format!("{seconds}s").into();
+    }
+    if shape.hybrid {
+        file["settings"]["pq"] = "hybrid".into();
+    }
+    if shape.partner {
+        file["federation"]["listen"] = format!("0.0.0.0:{BUNDLE_ENDPOINT_PORT}").into();
+        file["federation"]["url"] = format!("https://{name}:{BUNDLE_ENDPOINT_PORT}").into();
+    }
+    if shape.has(Feature::Backups) {
+        let recipient = BACKUP_KEY.recipient().to_string();
+        file["backup"] = json!({ "dir": BACKUP_DIRECTORY, "keep": 2, "recipients": [recipient] });
+    }
+    if let Some(archive) = shape.archive {
+        archive.configure(&mut file);
+    }
+    file
 }

@@ -111,6 +111,11 @@ async fn follow(world: &SharedWorld, machine: &str, user: u32, mut client: Clien
         let Err(error) = read_stream(world, machine, UID_BASE + user, &consumer, &mut client).await;
         if error.is_no_identity() {
             consumer.hold(Vec::new());
+            world
+                .lock()
+                .oracle
+                .held
+                .remove(&(machine.to_owned(), UID_BASE + user));
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

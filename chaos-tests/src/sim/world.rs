@@ -26,7 +26,10 @@ use super::key_services::KeyServices;
 use super::machine::SimMachine;
 use super::operator::OperatorOrder;
 use super::partner::PartnerState;
+use super::server::FIRST_SERVER;
+use super::shell::Terminal;
 use super::trace::EventTrace;
+use super::witness::WitnessSetup;
 use crate::oracle::Oracle;
 
 /// Everything that is shared. A clone is the same world.
@@ -37,7 +40,9 @@ pub struct SharedWorld {
 }
 
 /// The state behind the lock.
+#[derive(Default)]
 pub struct WorldState {
+    pub time: SimTime,
     /// All machines, by name.
     pub machines: BTreeMap<String, SimMachine>,
     /// Servers that run, by machine.
@@ -82,6 +87,18 @@ pub struct WorldState {
     pub doctor_requested_at: Option<Duration>,
     /// How many unseal checks `doctor` has requested: one for each run and server.
     pub unseal_checks: u64,
+    /// The server whose configuration has no `[join]`.
+    pub founder: Option<String>,
+    /// Machines that run a shell, but not their server.
+    pub stopped: BTreeSet<String>,
+    pub terminal: Terminal,
+    /// Why an agent has exited, or why the servers refuse it, by machine.
+    pub agent_errors: BTreeMap<String, String>,
+    /// The partner of a history, which is a real server.
+    pub partner_server: Option<Consensus>,
+    pub witness: WitnessSetup,
+    /// In a history, approvers act only during faults.
+    pub are_approvers_busy: bool,
     pub truth: GroundTruth,
     /// The recorded observations.
     pub oracle: Oracle,
@@ -101,35 +118,14 @@ impl WorldState {
 impl SharedWorld {
     /// A world with nothing in it.
     pub fn new() -> Self {
+        let state = WorldState {
+            approver_keys: approvers::make_keys(),
+            founder: Some(FIRST_SERVER.to_owned()),
+            ..WorldState::default()
+        };
         Self {
-            time: SimTime::default(),
-            inner: Arc::new(Mutex::new(WorldState {
-                machines: BTreeMap::new(),
-                servers: BTreeMap::new(),
-                server_metrics: BTreeMap::new(),
-                agents: BTreeMap::new(),
-                kept: BTreeMap::new(),
-                runtimes: BTreeMap::new(),
-                agent_tokens: BTreeMap::new(),
-                agent_ids: BTreeMap::new(),
-                banned: BTreeSet::new(),
-                non_voters: BTreeSet::new(),
-                server_tokens: BTreeMap::new(),
-                api_keys: BTreeMap::new(),
-                approver_keys: approvers::make_keys(),
-                orders: BTreeMap::new(),
-                ended: Vec::new(),
-                partner: None,
-                key_services: None,
-                bucket: None,
-                agent_pins: BTreeMap::new(),
-                revived: BTreeMap::new(),
-                doctor_requested_at: None,
-                unseal_checks: 0,
-                truth: GroundTruth::default(),
-                oracle: Oracle::default(),
-                trace: EventTrace::default(),
-            })),
+            time: state.time.clone(),
+            inner: Arc::new(Mutex::new(state)),
         }
     }
 

@@ -39,7 +39,14 @@ const LAYERS: [(&str, &[&str]); 10] = [
     ),
     (
         "chaos-tests",
-        &["workload-api", "client", "cli", "ca-server", "node-agent"],
+        &[
+            "workload-api",
+            "client",
+            "witness",
+            "cli",
+            "ca-server",
+            "node-agent",
+        ],
     ),
 ];
 

@@ -10,6 +10,7 @@
 )]
 
 use chaos_tests::sim::plan::SimulationPlan;
+use chaos_tests::sim::plan::scripts::Script;
 use chaos_tests::sim::run::{RunOutcome, run};
 
 fn good(plan: &SimulationPlan) -> RunOutcome {
@@ -19,7 +20,7 @@ fn good(plan: &SimulationPlan) -> RunOutcome {
         let trace = outcome.trace[last..].join("\n");
         let seed = outcome.seed;
         panic!(
-            "seed {seed}: {violation}\nagain: cargo run --profile simulation -p chaos-tests --bin fuzz -- --seed {seed} --trace\n{trace}"
+            "seed {seed}: {violation}\nagain: cargo run --profile simulation -p chaos-tests --bin fuzz -- --script faults --seed {seed} --trace\n{trace}"
         );
     }
     outcome
@@ -27,6 +28,20 @@ fn good(plan: &SimulationPlan) -> RunOutcome {
 
 #[test]
 fn a_run_with_faults_holds_every_property() {
-    let outcome = good(&SimulationPlan::from_seed(2));
+    let outcome = good(&Script::Faults.plan(2));
     assert!(!outcome.coverage.is_empty(), "no fault became active");
+}
+
+/// A history redirects standard output, so it needs its own process.
+#[test]
+fn a_history_with_a_restore_after_a_year_holds_every_property() {
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_fuzz"))
+        .args([
+            "--seed=1",
+            "--features=one-server",
+            "--steps=years-off,restore",
+        ])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
 }

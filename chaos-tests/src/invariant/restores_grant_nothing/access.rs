@@ -4,8 +4,8 @@
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
-use mintmark_state::State;
+use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityState};
+use mintmark_state::{DEPARTED_RECORD_RETENTION, State};
 
 /// Fails with the first thing that `restored` allows and `lost` did not.
 pub fn check_nothing_gained(restored: &State, lost: &State) -> Result<(), String> {
@@ -26,6 +26,13 @@ macro_rules! ensure {
     };
 }
 
+/// A restore may bring back such a record and its token's alias, because the agent can no longer resume.
+fn has_expired(record: &AttestedNode, lost: &State) -> bool {
+    let last_sign =
+        Timestamp::from_unix_millis(record.svid_not_after_ms.max(record.attested_at_ms));
+    lost.last_command_time().since(last_sign) > DEPARTED_RECORD_RETENTION
+}
+
 fn agents(restored: &State, lost: &State) -> Result<(), String> {
     ensure!(restored.join_token_count() == 0, "a join token is valid");
     for record in restored.agent_records().chain(lost.agent_records()) {
@@ -33,7 +40,7 @@ fn agents(restored: &State, lost: &State) -> Result<(), String> {
         let is_banned = |state: &State| state.agent_record(&id).is_some_and(|one| one.banned);
         ensure!(is_banned(restored) || !is_banned(lost), "{id} is unbanned");
         let is_back = restored.is_active_agent(&id) && !lost.is_active_agent(&id);
-        ensure!(!is_back, "{id} is back");
+        ensure!(!is_back || has_expired(record, lost), "{id} is back");
     }
     Ok(())
 }
@@ -61,7 +68,22 @@ fn entries(restored: &State, lost: &State, now: Timestamp) -> Result<(), String>
                     x509(entry) <= x509(wide)
                 })
         });
-        ensure!(was_allowed, "{entry:?} was {:?}", lost.entry(&entry.id));
+        let is_expired_alias = || {
+            let mut expired = restored
+                .agent_records()
+                .filter(|one| has_expired(one, lost));
+            expired.any(|agent| {
+                entry
+                    .selectors
+                    .iter()
+                    .any(|one| one.value() == agent.agent_id)
+            })
+        };
+        ensure!(
+            was_allowed || is_expired_alias(),
+            "{entry:?} was {:?}",
+            lost.entry(&entry.id)
+        );
     }
     Ok(())
 }
@@ -95,7 +117,10 @@ fn operators(restored: &State, lost: &State, now: Timestamp) -> Result<(), Strin
         };
         ensure!(is_out, "{id} is no longer suspended");
     }
-    for key in restored.api_keys() {
+    for key in restored
+        .api_keys()
+        .filter(|key| key.secrets.iter().any(|one| one.expires_at > now))
+    {
         let id = key.id;
         ensure!(lost.api_key(&id) == Some(key), "API key {id} is back");
     }

@@ -14,7 +14,6 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use mintmark_runtime::Host;
 use mintmark_runtime::disk::{Disk as _, MODE_DIRECTORY, MODE_SECRET};
-use mintmark_runtime::environment::Environment;
 use rustls::ServerConfig;
 
 use super::{ArchiveFault, BUNDLE_WIDTH, Objects, Victim, WINDOW, find_tile, split_bundle};
@@ -48,12 +47,10 @@ struct Contents {
 }
 
 /// Static credentials, so that a server uses neither the simulator's environment nor a metadata service.
-pub fn credentials() -> Environment {
-    Environment::from_iter([
-        ("AWS_ACCESS_KEY_ID", "id"),
-        ("AWS_SECRET_ACCESS_KEY", "key"),
-    ])
-}
+pub const CREDENTIALS: [(&str, &str); 2] = [
+    ("AWS_ACCESS_KEY_ID", "id"),
+    ("AWS_SECRET_ACCESS_KEY", "key"),
+];
 
 impl Bucket {
     pub fn new(is_write_once: bool) -> Self {
@@ -86,6 +83,14 @@ impl Bucket {
 
     pub fn objects(&self) -> Objects {
         self.contents().objects.clone()
+    }
+
+    /// Deletes an entry bundle for good.
+    pub fn lose_bundle(&self, index: u64) {
+        let suffix = format!("/tile/entries/{index:03}");
+        self.contents()
+            .objects
+            .retain(|path, _| !path.ends_with(&suffix));
     }
 
     /// Returns how many requests or objects this fault has affected.

@@ -7,7 +7,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::{PlannedFault, PlannedFaultKind, RunParameters};
 use crate::sim::archive::ArchiveFault::{self, Altered, Down, DropsWrites, Full, Lost, Slow};
-use crate::sim::archive::{ArchiveKind, FIRST_ARCHIVE_SEED, Victim};
+use crate::sim::archive::{ArchiveKind, Victim};
 
 const FAULT_STREAM: u64 = 0x7a4c;
 const FAULTS_PER_RUN: u32 = 3;
@@ -26,10 +26,7 @@ fn all_faults(delay: Duration, victim: Victim) -> [ArchiveFault; 6] {
 /// Adds a bucket, and omits the features that only cost time here. Twelve consecutive seeds combine each final outage
 /// with each kind of bucket.
 pub(super) fn extend_shape(shape: &mut RunParameters) {
-    let number = shape.seed.checked_sub(FIRST_ARCHIVE_SEED);
-    let Some(number) = number.filter(|_| !shape.post_quantum) else {
-        return;
-    };
+    let number = shape.seed;
     shape.archive = Some(match number / 6 % 2 {
         0 => ArchiveKind::Bucket,
         _ => ArchiveKind::WriteOnceBucket,

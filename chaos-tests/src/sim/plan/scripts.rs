@@ -1,4 +1,4 @@
-//! Short, fixed schedules for situations that random plans rarely reach. The seed decides only the timing.
+//! Plans for situations that histories rarely reach.
 
 use std::time::Duration;
 
@@ -8,11 +8,26 @@ use super::PlannedFaultKind::{
 };
 use super::{OperatorAction, PlannedFault, PlannedFaultKind, SimulationPlan};
 use crate::sim::archive::{ArchiveFault, ArchiveKind, Victim};
+use crate::sim::history::History;
 use crate::sim::local_faults::AttestorFault;
 use crate::sim::power_cuts::power_cut_script;
 
-#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Script {
+    /// A history of more than ten years, with every feature and every step.
+    TenYears,
+    /// A history with a constant load and a new node each day, in which nothing may grow.
+    SteadyMonths,
+    /// Random faults in a new cluster whose SVIDs last seconds.
+    Faults,
+    /// Likewise, with a partner that only polls.
+    PartnerFaults,
+    /// Likewise, with failing key services.
+    KeyServiceFaults,
+    /// Likewise, with a failing bucket.
+    ArchiveFaults,
+    /// Likewise, while `--pq full` is turned on and off.
+    PostQuantumFaults,
     /// An agent restarts, and reaches only a server that is behind its cache.
     StaleServer,
     /// The quorum returns long after the SVIDs expired, and the agents cannot switch servers.
@@ -36,6 +51,15 @@ impl Script {
             server,
         };
         let (faults, actions) = match self {
+            Self::TenYears => return History::ten_years(seed).plan(seed),
+            Self::SteadyMonths => return History::steady_months().plan(seed),
+            Self::Faults
+            | Self::PartnerFaults
+            | Self::KeyServiceFaults
+            | Self::ArchiveFaults
+            | Self::PostQuantumFaults => {
+                return SimulationPlan::random_faults(self, seed);
+            }
             Self::StaleServer => (
                 vec![
                     (0, 14, CutFromPeers(Server(3))),

@@ -122,6 +122,10 @@ impl Simulation<'_> {
         })?;
         let before = self.released();
         self.keep_issuing_for(OUTAGE_TIME)?;
+        // The first request to time out may be the deletion of a partial tile, which does not make the archive unhealthy.
+        if matches!(outage, ArchiveFault::Slow(_)) {
+            self.keep_issuing_for(OUTAGE_TIME)?;
+        }
         if self.released() > before {
             let seen = format!(
                 "events {before}..{} were released during {outage:?}",

@@ -18,6 +18,7 @@ use crate::invariant::InvariantViolation;
 use crate::sim::faults::stop;
 use crate::sim::operator::{OperatorOrder, is_compromised};
 use crate::sim::plan::SimulationPlan;
+use crate::sim::plan::scripts::Script;
 
 const REVOKED: &str = "stolen keys leave the fleet within five minutes";
 const HANDSHAKES: &str = "connected workloads accept each other during a compromise";
@@ -28,7 +29,7 @@ const DEADLINE: Duration = Duration::from_secs(300);
 
 /// Returns the plan for [`run_compromise`]. With an odd seed, one of the remaining servers stays down.
 pub fn compromise_plan(seed: u64) -> SimulationPlan {
-    let mut plan = SimulationPlan::from_seed(seed).without_faults();
+    let mut plan = Script::Faults.plan(seed).without_faults();
     let shape = &mut plan.shape;
     shape.servers = if seed.is_multiple_of(2) { 3 } else { 5 };
     (shape.agents, shape.spares, shape.racers, shape.people) = (3, 0, 0, 0);

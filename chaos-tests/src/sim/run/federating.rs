@@ -81,7 +81,7 @@ impl Simulation<'_> {
         )
     }
 
-    fn until_state(
+    pub(super) fn until_state(
         &mut self,
         what: &'static str,
         holds: impl Fn(&State) -> bool,

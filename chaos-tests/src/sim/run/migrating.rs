@@ -46,7 +46,7 @@ impl Simulation<'_> {
         }
     }
 
-    fn migrate(&mut self, mode: PqMode) -> Result<(), InvariantViolation> {
+    pub(super) fn migrate(&mut self, mode: PqMode) -> Result<(), InvariantViolation> {
         let mut next_attempt = Duration::ZERO;
         self.until(COMPLETES, MIGRATION_LIMIT, |this| {
             let progress = this

@@ -72,7 +72,7 @@ impl Simulation<'_> {
         })
     }
 
-    fn read_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+    pub(super) fn read_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         let inner = self.world.lock();
         let newest = inner
             .servers
