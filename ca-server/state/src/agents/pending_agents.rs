@@ -96,7 +96,7 @@ impl State {
     }
 
     /// Switches entries to the real ID of an agent that has joined.
-    pub(super) fn use_joined_id_in_entries(
+    pub(crate) fn use_joined_id_in_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         agent: &SpiffeId,

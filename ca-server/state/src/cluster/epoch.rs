@@ -433,6 +433,10 @@ impl State {
             ..leaf_with_subject(context, "agent.adopt", agent.to_string())
         };
         self.append_leaf(context, leaf);
+        // Entries that were stored while the agent was unknown name it by its token's hash.
+        if self.format_version() >= FORMAT_LARGE_RESTORES {
+            self.use_joined_id_in_entries(context, &agent);
+        }
         context.emit(Event::AgentChanged(agent));
         Ok(CommandResult {
             node: Some(record),
