@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::raft::v1::{AdoptAgent, HoldIssuing};
 use mintmark_proto::mintmark::state::v1::AttestedNode;
 
 use crate::State;
-use crate::agents::RESUME_OFFLINE_MAX;
+use crate::agents::{RESUME_OFFLINE_MAX, join_token_hash};
 use crate::core::apply_context::ISSUANCE_CLOCK_SKEW_MAX;
 use crate::core::refusals::{CommandRefusal, Decision};
 
@@ -32,6 +32,12 @@ impl State {
     /// lag, so `apply()` checks again.
     #[must_use]
     pub fn decide_unknown_agent(&self, svid: &AdoptAgent, now: Timestamp) -> UnknownAgentAction {
+        // A token agent that joins again gets a new ID. An SVID dated after its eviction therefore comes from a wrong
+        // clock or from the other half of a split cluster.
+        let is_evicted = |id: SpiffeId| join_token_hash(&id).is_some() && self.was_evicted(&id);
+        if SpiffeId::parse(&svid.agent_id).is_ok_and(is_evicted) {
+            return UnknownAgentAction::Refuse;
+        }
         let now = now.max(self.now);
         let known = self.serials.check_serial_is_unknown(&svid.serial);
         let (checked, answer) = if self.issuance_hold().is_some() {

@@ -354,3 +354,19 @@ fn evictions_before_and_under_a_wrong_clock_survive_the_reset() {
     );
     stays_out(&mut cluster, &future);
 }
+
+#[test]
+fn an_evicted_token_agent_stays_out_with_an_svid_dated_after_its_eviction() {
+    let (mut cluster, agent) = (cluster(), token_agent("t"));
+    let known_until = cluster.now;
+    begin_epoch(&mut cluster, known_until, &[agent.as_str()]);
+    cluster.sleep(MINUTE);
+    let evicted = lost(&cluster, &agent, 0x44);
+    assert_eq!(judge(&cluster, &evicted), UnknownAgentAction::Refuse);
+
+    let other = lost(&cluster, &token_agent("u"), 0x45);
+    cluster.accept(server_actor(1), hold(&other));
+    begin_epoch(&mut cluster, known_until, &[]);
+    assert_eq!(judge(&cluster, &other), UnknownAgentAction::Readmit);
+    assert_eq!(judge(&cluster, &evicted), UnknownAgentAction::Refuse);
+}
