@@ -17,7 +17,7 @@ use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_proto::mintmark::agent::v1::GetStatementResponse;
 use mintmark_proto::mintmark::state::v1::KeyRevocation;
 use mintmark_proto::statement::{verify_key_revocation, verify_statement_response};
-use mintmark_state::State;
+use mintmark_state::{FORMAT_KEY_REVOCATIONS, State};
 use prost::Message as _;
 
 /// The response header that announces the pin.
@@ -31,6 +31,10 @@ pub type SignStatement =
 
 /// Returns the pin that partners may rely on.
 pub(crate) fn pin_for_partners(state: &State) -> Option<TrustDomainKeyPin> {
+    // Earlier formats replace a stolen key without a revocation, so partners would keep its pin.
+    if state.format_version() < FORMAT_KEY_REVOCATIONS {
+        return None;
+    }
     let key = state.trust_domain_key();
     let key = key.filter(|_| !state.may_trust_domain_key_be_exposed())?;
     key.spki_sha256.as_slice().try_into().ok()

@@ -1,16 +1,21 @@
 //! Tests which responses of an unauthenticated endpoint a partner accepts.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use mintmark_proto::mintmark::raft::v1::RemoveServer;
 use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RemoveServer};
 use mintmark_signer::testing::TestSigner;
 use mintmark_state::testing::{TestCluster, local_actor};
 
 use super::*;
 
+fn raise_format(format: u32) -> Body {
+    Body::RaiseFormat(RaiseFormat { format })
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_statement_needs_the_pinned_key_the_nonce_and_a_current_bundle() {
     let partner = Box::pin(TestSigner::issuing(false)).await;
+    partner.apply(raise_format(FORMAT_KEY_REVOCATIONS)).await;
     let request = StatementRequest {
         pin: partner.consensus.read(pin_for_partners).unwrap(),
         nonce: [1; 32],
@@ -61,4 +66,13 @@ fn a_compromised_key_is_not_announced_and_signs_nothing() {
     cluster.accept(local_actor(), Body::RemoveServer(removal));
     assert_eq!(pin_for_partners(&cluster.state), None);
     assert!(request.refusal(&cluster.state).is_some());
+}
+
+#[test]
+fn a_key_is_announced_only_once_it_can_be_revoked() {
+    let mut cluster = TestCluster::with_authorities();
+    cluster.accept(local_actor(), raise_format(FORMAT_KEY_REVOCATIONS - 1));
+    assert_eq!(pin_for_partners(&cluster.state), None);
+    cluster.accept(local_actor(), raise_format(FORMAT_KEY_REVOCATIONS));
+    assert!(pin_for_partners(&cluster.state).is_some());
 }
