@@ -270,10 +270,14 @@ impl ArchiveJob {
         } else {
             Ok(())
         };
-        let mut has_backlog = progress.advance(round).await?;
-        if is_expiry_due && expired.is_ok() {
+        // The step counts even if the upload fails, or every retry would drop more events.
+        let has_stepped = is_expiry_due && expired.is_ok();
+        if has_stepped {
             self.expiry.record_step();
             self.deletion.schedule(round);
+        }
+        let mut has_backlog = progress.advance(round).await?;
+        if has_stepped {
             round.renew_current_objects(progress.signed).await?;
         }
         let released = round.storage.released;

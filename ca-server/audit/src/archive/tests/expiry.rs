@@ -133,3 +133,21 @@ async fn a_step_skips_gaps_and_drops_at_most_a_day_of_readable_events() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_retries_of_a_failed_upload_do_not_speed_up_expiry() {
+    let mut site = Site::released_in_newest_format().await;
+    site.run(8).await;
+    site.fill_tile().await;
+    assert_eq!(site.run(3).await.released, 512);
+    site.set(|settings| settings.keep_archive_seconds = 320)
+        .await;
+    site.store.set_full(true);
+    // Steps are 20 s apart, and the second bundle expires 12 s after the first.
+    for (pause, dropped) in [(308, 256), (12, 256), (10, 512)] {
+        tokio::time::sleep(Duration::from_secs(pause)).await;
+        let health = site.run(1).await;
+        assert!(health.problem.contains("full"), "{health:?}");
+        assert_eq!(health.dropped, dropped);
+    }
+}
