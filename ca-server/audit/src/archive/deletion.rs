@@ -75,6 +75,12 @@ impl Deletion {
 
 impl Round {
     async fn delete_expired(&self, end: u64) -> Result<(), RoundError> {
+        let reader = self.reader(&self.released)?;
+        let cutoff = self.bundle_time_ms(&reader, end / TILE_WIDTH).await?;
+        // The drop may result from a clock or a period that has since been corrected.
+        if cutoff.is_none() || cutoff >= self.expiry_cutoff_ms() {
+            return Ok(());
+        }
         let store = &*self.store()?;
         for part in self.parts.iter().filter(|part| part.first < end) {
             delete_checkpoints(store, &part.log, end).await?;
@@ -82,11 +88,6 @@ impl Round {
             delete_index(store, &part.log, end).await?;
         }
         // Other logs expire no faster than this one, whose steps are limited.
-        let reader = self.reader(&self.released)?;
-        let cutoff = self
-            .bundle_time_ms(&reader, end / TILE_WIDTH)
-            .await?
-            .min(self.expiry_cutoff_ms());
         for (log, size) in self.other_log_sizes().await? {
             let is_needed = self
                 .parts

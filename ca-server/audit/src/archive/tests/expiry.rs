@@ -151,3 +151,14 @@ async fn the_retries_of_a_failed_upload_do_not_speed_up_expiry() {
         assert_eq!(health.dropped, dropped);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn dropped_objects_are_kept_if_they_turn_out_not_to_have_expired() {
+    let mut site = Site::released_in_newest_format().await;
+    for (seconds, rounds, is_kept) in [(2, 1, true), (1_000, 3, true), (2, 3, false)] {
+        site.set(|settings| settings.keep_archive_seconds = seconds)
+            .await;
+        assert_eq!(site.run(rounds).await.dropped, 256);
+        assert_eq!(site.store.paths().contains(&BUNDLE.to_owned()), is_kept);
+    }
+}
