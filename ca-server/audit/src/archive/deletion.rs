@@ -21,6 +21,8 @@ use crate::released::tiles_before;
 
 /// Bounds the time for which deletion delays the next checkpoint.
 const TIME_PER_ROUND: Duration = Duration::from_secs(30);
+/// Long enough for a running original to log an event, which stops a drill.
+const HOLD_AFTER_RESTORE: Duration = Duration::from_hours(7 * 24);
 const CONCURRENT_DELETIONS: usize = 8;
 const TILES_PER_DIRECTORY: u64 = 1000;
 /// More than a directory of tiles can contain.
@@ -81,6 +83,7 @@ impl Round {
         if cutoff.is_none() || cutoff >= self.expiry_cutoff_ms() {
             return Ok(());
         }
+        self.check_is_not_a_drill()?;
         let store = &*self.store()?;
         for part in self.parts.iter().filter(|part| part.first < end) {
             delete_checkpoints(store, &part.log, end).await?;
@@ -100,6 +103,23 @@ impl Round {
                 delete_tile_tree(store, join(&log, "tile")).await?;
                 delete_index(store, &log, u64::MAX).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// The earlier logs of a drill are production's, and a quiet production cluster looks like a lost one.
+    fn check_is_not_a_drill(&self) -> Result<(), RoundError> {
+        let restored_at_ms = self
+            .consensus
+            .read(|state| state.epoch_start().map(|start| start.began_at_ms));
+        let hold_start = self.host.clock.now().saturating_sub(HOLD_AFTER_RESTORE);
+        let is_recent = restored_at_ms.is_some_and(|at| at > hold_start.unix_millis());
+        if is_recent && self.settings.archive_writer != self.log {
+            return Err(RoundError::Archive(format!(
+                "deletion resumes a week after a restore; unless this is a drill, you can resume it earlier with \
+                 `mintmark cluster settings --audit-archive-writer {}`",
+                self.log
+            )));
         }
         Ok(())
     }

@@ -46,3 +46,20 @@ async fn a_read_only_server_writes_nothing() {
     assert!(site.run(2).await.problem.contains("read_only"));
     assert!(site.store.paths().is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_cluster_deletes_nothing_while_the_original_may_only_be_quiet() {
+    let mut site = Site::released_in_newest_format().await;
+    let before = site.store.paths();
+    let log = site.restore().await;
+    site.set(|settings| settings.keep_archive_seconds = 2).await;
+    let health = site.run(8).await;
+    assert_eq!(health.dropped, 256);
+    assert!(health.deletion_problem.contains(&log), "{health:?}");
+    let after = site.store.paths();
+    assert!(before.iter().all(|path| after.contains(path)));
+
+    site.set(|settings| settings.archive_writer = log).await;
+    assert_eq!(site.run(3).await.deletion_problem, "");
+    assert!(!site.store.paths().contains(&super::BUNDLE.to_owned()));
+}

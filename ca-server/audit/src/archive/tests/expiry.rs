@@ -24,8 +24,11 @@ async fn expired_objects_and_logs_are_deleted_after_their_drop_is_archived() {
     site.run(3).await;
     assert!(!has(&format!("{log}/tile/entries/001.p")));
 
-    site.set(|settings| settings.keep_archive_seconds = 10)
-        .await;
+    site.set(|settings| {
+        settings.keep_archive_seconds = 10;
+        settings.archive_writer.clone_from(&log);
+    })
+    .await;
     assert_eq!((site.run(1).await.dropped, has(BUNDLE)), (256, true));
     let health = site.run(2).await;
     assert_eq!(
