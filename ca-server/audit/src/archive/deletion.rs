@@ -136,6 +136,12 @@ impl Round {
                 .await?
                 .is_some_and(|last| Some(last) < cutoff));
         }
+        // Deletion removes this object before the checkpoints, so the directory is a copy with a name such as `2027-01`.
+        // Our own earlier logs lose their checkpoints first.
+        let is_ours = self.parts.iter().any(|part| part.log == log);
+        if !is_ours && self.store()?.get(&join(log, CHECKPOINT)).await?.is_some() {
+            return Ok(false);
+        }
         // Without checkpoints, the log is partly deleted, unless a newer cluster is making its first upload.
         Ok(log_epoch(log) < log_epoch(&self.log)
             || self.store()?.get(&join(log, DESCRIPTION)).await?.is_none())

@@ -165,3 +165,17 @@ async fn dropped_objects_are_kept_if_they_turn_out_not_to_have_expired() {
         assert_eq!(site.store.paths().contains(&BUNDLE.to_owned()), is_kept);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_with_a_numeric_name_is_not_deleted_as_an_expired_log() {
+    let mut site = Site::released_in_newest_format().await;
+    let copy = ["2027-01/checkpoint", "2027-01/tile/0/000"].map(str::to_owned);
+    for path in &copy {
+        site.store.put(path, "");
+    }
+    site.set(|settings| settings.keep_archive_seconds = 2).await;
+    site.run(3).await;
+    let paths = site.store.paths();
+    assert!(!paths.contains(&BUNDLE.to_owned()));
+    assert!(copy.iter().all(|path| paths.contains(path)));
+}
