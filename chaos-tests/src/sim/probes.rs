@@ -173,7 +173,13 @@ async fn run_doctor(world: &SharedWorld, name: &str, host: &Host, admin: Channel
         world.lock().unseal_checks += servers;
         let mut findings = check_cluster(admin.clone(), None, &context).await;
         findings.retain(|one| {
-            one.severity >= Severity::Warning && !STANDING_FINDINGS.contains(&one.id)
+            // One offline node is named, but is no warning, because it may have been retired.
+            let threshold = if one.id == "agents" {
+                Severity::Info
+            } else {
+                Severity::Warning
+            };
+            one.severity >= threshold && !STANDING_FINDINGS.contains(&one.id)
         });
         let ids: Vec<&str> = findings.iter().map(|one| one.id).collect();
         world.trace_event(name, &format!("doctor finds {ids:?}"));

@@ -47,7 +47,7 @@ fn in_parallel<T: Send>(
     })
 }
 
-/// Returns each server's warnings and critical findings.
+/// Returns each server's warnings and critical findings, and its note about offline nodes.
 fn examine(
     site: &Site,
     servers: &[HostName],
@@ -63,7 +63,12 @@ fn examine(
             .unwrap_or_else(|_| panic!("doctor on {server}: {output:?}"))
     });
     for (_, findings) in &mut results {
-        findings.retain(|one| matches!(one.severity.as_str(), "warning" | "critical"));
+        findings.retain(|one| {
+            matches!(
+                (one.severity.as_str(), one.id.as_str()),
+                ("warning" | "critical", _) | ("info", "agents")
+            )
+        });
         let environmental = findings.extract_if(.., |one| ENVIRONMENTAL.contains(&one.id.as_str()));
         report
             .environmental_findings

@@ -32,6 +32,8 @@ use crate::finding::{Finding, Severity};
 const PAGE_SIZE: i32 = 500;
 /// Time allowed for an agent to reconnect after a restart or a failover.
 const RECONNECT_GRACE: Duration = Duration::from_secs(30);
+/// A failed node departs just as its workloads lose their SVIDs, which is when an operator looks for it.
+const DEPARTURE_NAMED_FOR: Duration = Duration::from_hours(24);
 /// Maximum number of missing agents to list by name.
 const NAMED_MAX: usize = 5;
 
@@ -50,7 +52,12 @@ pub async fn findings(
     }
     let (all, there) = (expected_agents(status), status.connected_agents);
     // If every node has departed, the finding names those that did so last.
-    let is_missing = |sight: &AgentSight| (!sight.departed || all == 0) && is_missing(sight, now);
+    let is_recent = |sight: &AgentSight| {
+        now.since(Timestamp::from_unix_millis(sight.last_seen_ms)) < DEPARTURE_NAMED_FOR
+    };
+    let is_missing = |sight: &AgentSight| {
+        (!sight.departed || is_recent(sight) || all == 0) && is_missing(sight, now)
+    };
     let is_slow = status.members.iter().any(|member| member.silent);
     let is_enough = |agents: &[AgentSight]| {
         let missing = agents.iter().filter(|sight| is_missing(sight));
@@ -226,7 +233,10 @@ fn is_missing(sight: &AgentSight, now: Timestamp) -> bool {
 
 fn finding(status: &Status, missing: &[AgentSight], path: &Path) -> Finding {
     let (all, there) = (expected_agents(status), status.connected_agents);
-    let severity = loss_severity(status);
+    let mut severity = loss_severity(status);
+    if missing.iter().any(|sight| sight.departed) {
+        severity = severity.max(Severity::Info);
+    }
     if severity == Severity::Ok {
         let what = match (all, status.departed_agents) {
             (0, 0) => "there are no agents, or all of them are banned".to_owned(),
@@ -247,7 +257,9 @@ fn finding(status: &Status, missing: &[AgentSight], path: &Path) -> Finding {
     } else {
         all.saturating_sub(there)
     };
-    let others = usize::try_from(count).unwrap_or(usize::MAX);
+    let others = usize::try_from(count)
+        .unwrap_or(usize::MAX)
+        .max(missing.len());
     let others = match others.saturating_sub(named.len()) {
         0 => String::new(),
         more => format!(" and {more} more"),
