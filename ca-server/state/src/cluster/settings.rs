@@ -251,6 +251,7 @@ impl State {
             context,
             leaf_with_subject(context, "settings.change", subject),
         );
+        self.accept_losses_if_allowed(context);
         context.emit(Event::SettingsChanged);
         Ok(CommandResult::default())
     }

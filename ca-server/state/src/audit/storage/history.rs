@@ -51,6 +51,18 @@ impl State {
         Ok(CommandResult::default())
     }
 
+    /// Accepts the known losses if the settings allow it. The next release, which also does so, may be days away.
+    pub(crate) fn accept_losses_if_allowed(&mut self, context: &mut ApplyContext<'_>) {
+        if self.format_version() >= FORMAT_ARCHIVE_INDEX
+            && self.settings().is_some_and(|all| all.drop_unarchived)
+        {
+            self.audit_accepted_losses(context);
+            for object in &mut self.storage.record.damaged {
+                object.accepted = true;
+            }
+        }
+    }
+
     /// Appends an event for each loss that is about to be accepted. Offline verifiers excuse no other missing object.
     pub(super) fn audit_accepted_losses(&mut self, context: &mut ApplyContext<'_>) {
         let mut damaged = self.storage.record.damaged.clone();
