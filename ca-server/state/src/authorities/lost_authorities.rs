@@ -8,10 +8,12 @@
 //!
 //! `ca_server_api::request::lost_authorities` verifies those statements, and `epoch` readmits agents.
 
+use std::time::Duration;
+
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{AdoptAuthorities, CommandResult};
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState, Rebirth};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, Rebirth};
 
 use crate::State;
 use crate::agents::RESUME_OFFLINE_MAX;
@@ -62,6 +64,45 @@ impl State {
             self.record_authority_transition(context, &id, "authority.adopt", "none", "");
         }
         Ok(CommandResult::default())
+    }
+
+    /// Keeps authorities in the bundle for as long as SVIDs from the lost period can be valid. Even one that the state knows
+    /// only as published may have become active since, so it must not be abandoned as unused.
+    pub(crate) fn assume_lost_issuance(&mut self, now: Timestamp) {
+        let Some(ttls) = self.ttl_policy() else {
+            return;
+        };
+        let x509 = ttls
+            .x509_svid_ttl_for(Some(Duration::MAX))
+            .max(ttls.agent_svid);
+        // Revoking a JWT key waits for its tokens, so the longest possible lifetime would delay that for hours.
+        let requested = self
+            .entries()
+            .map(|entry| ttls.jwt_svid_ttl_for(entry.jwt_svid_ttl));
+        let jwt = requested.fold(ttls.jwt_svid, Duration::max);
+        let signers = self.all_authorities().filter(|one| {
+            !one.tainted
+                && matches!(
+                    one.state(),
+                    AuthorityState::Published | AuthorityState::Active
+                )
+        });
+        for mut authority in signers.cloned().collect::<Vec<_>>() {
+            let ttl = if authority.kind() == AuthorityKind::X509 {
+                x509
+            } else {
+                jwt
+            };
+            let end = now
+                .saturating_add(ttl)
+                .unix_millis()
+                .min(authority.not_after_ms);
+            authority.last_svid_not_after_ms = authority.last_svid_not_after_ms.max(end);
+            if authority.state() == AuthorityState::Published {
+                authority.state = AuthorityState::Old.into();
+            }
+            self.authorities.put(authority);
+        }
     }
 
     /// Removes from the bundle any authorities that were revoked during the lost period. Even the active authority can
