@@ -86,7 +86,7 @@ impl BackupScheduler {
         let mut store = BackupStore::new(self.config.clone(), directory, Some(legacy));
         let stop = self.source.tasks.cancellation_token();
         let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
-        let mut is_unrecorded = false;
+        let (mut is_unrecorded, mut is_first) = (false, true);
         while schedule.next().await {
             let Some(tick) = self.tick() else { continue };
             if self.metrics.is_pending() {
@@ -101,6 +101,10 @@ impl BackupScheduler {
             };
             self.metrics.update(&store);
             report::report_problems(&store, self.source.host.clock.now(), &self.job_failures);
+            // A server that has just started may still be unsealing, or waiting for an election.
+            if std::mem::take(&mut is_first) && matches!(result, Err(ScheduleError::Source(_))) {
+                continue;
+            }
             let Err(error) = result else {
                 self.job_failures.clear_failure(ServerJob::Backup);
                 continue;
