@@ -201,10 +201,21 @@ impl LostDenialsArgs {
                 .await
                 .map(Some);
         }
+        // Released events may be lost or slow to read. They matter only if the local ones have nothing in common with the copy.
         let known = async |index| leaves.get(index).await.map_err(ComparisonFailure);
-        let period =
-            log_copy::read_log_copy_after_fork(context.open(path)?, log.first_available, known)
-                .await;
+        let first = log.first_local.max(log.first_available);
+        let mut period =
+            log_copy::read_log_copy_after_fork(context.open(path)?, first, known).await;
+        if first > log.first_available
+            && !period
+                .as_ref()
+                .is_ok_and(|period| period.overlaps_known_log)
+        {
+            let known = async |index| leaves.get(index).await.map_err(ComparisonFailure);
+            period =
+                log_copy::read_log_copy_after_fork(context.open(path)?, log.first_available, known)
+                    .await;
+        }
         period.map(Some).map_err(|failure| failure.0)
     }
 
