@@ -228,7 +228,10 @@ fn stranded(status: &Status, names: &PartyNames) -> Option<Finding> {
     let finding = Finding::new("stranded", Severity::Warning, what).with_reason(
         "such an agent still trusts the stolen keys, so the removed server can take it over",
     );
-    Some(finding.fix(set_pin_advice(status)))
+    Some(finding.fix(format!(
+        "{}. If the node is retired, run `mintmark agent delete ID`",
+        set_pin_advice(status)
+    )))
 }
 
 fn pins(status: &Status, names: &PartyNames) -> Finding {
