@@ -223,12 +223,16 @@ fn damage_blocks_releases_until_it_is_repaired_or_accepted() {
     repaired.accept(server_actor(1), archive(&repaired, |_| ()));
     repaired.accept(server_actor(1), release(&repaired, 256));
 
-    cluster.accept(local_actor(), window(true));
-    let applied = cluster.accept(server_actor(1), release(&cluster, 256));
+    cluster.accept(local_actor(), window(false));
+    assert!(!cluster.state.audit_storage().damaged[0].accepted);
+    let applied = cluster.accept(local_actor(), window(true));
     assert_eq!(
-        leaves(&applied)[0].reason,
+        last_leaf(&applied).reason,
         "accepted the loss of 1/tile/0/000"
     );
+    assert!(cluster.state.audit_storage().damaged[0].accepted);
+    let applied = cluster.accept(server_actor(1), release(&cluster, 256));
+    assert_eq!(events(&applied), ["audit.release 256"]);
     cluster.accept(local_actor(), window(false));
     assert!(cluster.accept(server_actor(1), damage).leaves.is_empty());
     let applied = cluster.accept(server_actor(1), release(&cluster, 512));

@@ -370,3 +370,26 @@ fn an_evicted_token_agent_stays_out_with_an_svid_dated_after_its_eviction() {
     assert_eq!(judge(&cluster, &other), UnknownAgentAction::Readmit);
     assert_eq!(judge(&cluster, &evicted), UnknownAgentAction::Refuse);
 }
+
+#[test]
+fn a_readmitted_agent_gets_the_entries_that_were_stored_without_it() {
+    let (mut cluster, agent) = (cluster(), token_agent("t"));
+    let known_until = cluster.now;
+    cluster.sleep(MINUTE);
+    let proof = lost(&cluster, &agent, 0x44);
+    cluster.sleep(MINUTE);
+    begin_epoch(&mut cluster, known_until, &[]);
+    let created = cluster.create(entry("web", &agent, "/web", &["unix:uid:7"]));
+    assert_eq!(created.refusal(), Refusal::Unspecified);
+    let parent = |state: &State| {
+        state
+            .entry(&"web".parse().unwrap())
+            .unwrap()
+            .parent_id
+            .clone()
+    };
+    assert_ne!(parent(&cluster.state), test_spiffe_id(&agent));
+
+    cluster.accept(server_actor(1), Body::AdoptAgent(proof));
+    assert_eq!(parent(&cluster.state), test_spiffe_id(&agent));
+}

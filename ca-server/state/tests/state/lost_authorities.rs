@@ -109,3 +109,28 @@ fn nothing_comes_back_without_a_restore_or_in_an_earlier_format() {
     cluster.accept(local_actor(), Body::RaiseFormat(RaiseFormat { format }));
     cluster.refuse(server_actor(1), adopt(&lost), Refusal::Conflict);
 }
+
+#[test]
+fn a_published_authority_stays_until_the_svids_of_the_lost_period_have_expired() {
+    let mut cluster = TestCluster::with_authorities();
+    let format = FORMAT_NEWEST;
+    cluster.accept(local_actor(), Body::RaiseFormat(RaiseFormat { format }));
+    cluster.accept(
+        server_actor(1),
+        cluster.prepare("x1", AuthorityKind::X509, 2),
+    );
+    cluster.accept(server_actor(1), publish_authority("x1"));
+    cluster.sleep(2 * HOUR);
+    cluster.accept(local_actor(), Body::BeginEpoch(next_epoch(&cluster.state)));
+    let active = cluster.state.authority("x0").unwrap();
+    assert!(active.last_svid_not_after_ms >= cluster.now + HOUR);
+
+    let retire = Body::RetireAuthority(RetireAuthority {
+        authority_id: "x1".into(),
+    });
+    cluster.sleep(HOUR);
+    cluster.refuse(server_actor(1), retire.clone(), Refusal::Conflict);
+    assert_eq!(cluster.state.trust_bundle().unwrap().x509.len(), 2);
+    cluster.sleep(4 * HOUR);
+    cluster.accept(server_actor(1), retire);
+}
