@@ -18,6 +18,7 @@ const PAGES: &[(&str, &str)] = pages![
     "guides/audit",
     "guides/audit-archive",
     "guides/auto-unseal",
+    "guides/backup",
     "guides/brokers",
     "guides/ci-jobs",
     "guides/cloud-vms",
