@@ -275,11 +275,11 @@ async fn half_a_cluster(
 async fn a_server_without_a_quorum_tells_no_agent_to_discard_its_identity() {
     use mintmark_proto::spire::agent::agent_client::AgentClient;
     use mintmark_proto::spire::agent::{AgentX509svidParams, BanAgentRequest, RenewAgentRequest};
-    let (_home, first, agent) = half_a_cluster(async |first, agent| {
+    let (_home, first, agent) = Box::pin(half_a_cluster(async |first, agent| {
         let id = Some(agent.wire_id());
         let mut admin = AgentClient::new(admin(first));
         admin.ban_agent(BanAgentRequest { id }).await.unwrap();
-    })
+    }))
     .await;
     // The ban may have been lifted since by servers that this one does not hear.
     let params = Some(AgentX509svidParams {
@@ -300,14 +300,14 @@ async fn a_server_without_a_quorum_answers_no_poll_from_what_it_last_knew() {
     use mintmark_proto::spire::bundle::bundle_client::BundleClient;
     use mintmark_proto::spire::entry::GetAuthorizedEntriesRequest;
     use mintmark_proto::spire::entry::entry_client::EntryClient;
-    let (_home, first, agent) = half_a_cluster(async |first, agent| {
+    let (_home, first, agent) = Box::pin(half_a_cluster(async |first, agent| {
         entry(first, agent.id(), "/db").await;
         let mut entries = EntryClient::new(agent.channel.clone());
         let listed = entries
             .get_authorized_entries(GetAuthorizedEntriesRequest::default())
             .await;
         assert_eq!(listed.unwrap().into_inner().entries.len(), 1);
-    })
+    }))
     .await;
     let stale = |status: tonic::Status| {
         status.code() == tonic::Code::Unavailable && status.message().starts_with("MM-1304")

@@ -108,6 +108,7 @@ impl ProcessInfo for SimProc {
 }
 
 /// One life of an agent.
+#[expect(clippy::too_many_lines, reason = "one start-up sequence")]
 pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -> turmoil::Result {
     world.record_process_start(&name);
     world.lock().oracle.record_machine_end(&name);

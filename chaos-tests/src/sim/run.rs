@@ -217,6 +217,7 @@ fn add_key_services(shape: &RunParameters, sim: &mut turmoil::Sim<'static>, worl
 }
 
 impl<'p> Simulation<'p> {
+    #[expect(clippy::too_many_lines, reason = "lists every kind of machine")]
     fn new(plan: &'p SimulationPlan) -> Self {
         let instants = SimulatedInstants::begin();
         let shape = &plan.shape;

@@ -226,6 +226,7 @@ fn inject_fault(server: &mut Server, draw: &dyn Fn(u64) -> u64) -> (u64, bool) {
     (2, false)
 }
 
+#[expect(clippy::too_many_lines, reason = "one generated history")]
 async fn run_history(seed: u64) {
     let entropy = SeededEntropy::new(seed);
     let draw = |bound: u64| draw_u64(&entropy) % bound;

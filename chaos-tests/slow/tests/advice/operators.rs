@@ -93,9 +93,7 @@ fn a_signed_in_operator_learns_which_servers_the_quorum_lacks() {
     // At first, the server can still confirm the role, and returns its ordinary status.
     let report = wait::wait_until("doctor names the server", WAIT_MAX, || {
         let report = String::from_utf8(auditor.run(&["doctor"]).stdout).unwrap();
-        report
-            .contains("fix: start the servers")
-            .then_some(report)
+        report.contains("fix: start the servers").then_some(report)
     });
     assert!(report.contains("it cannot reach server-2"), "{report}");
     assert_eq!(
