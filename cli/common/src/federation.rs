@@ -94,8 +94,8 @@ pub fn missing_ml_dsa_fix(domain: &wire::Domain) -> String {
         .and_then(|one| post_quantum_url(&one.url))
     {
         Some(url) => format!(
-            "mintmark federation update {name} --url {} # if it runs Mintmark with --pq full",
-            quote(&url)
+            "mintmark federation update {name} --url {endpoint_url} # if it runs Mintmark with --pq full",
+            endpoint_url = quote(&url)
         ),
         None => format!("ask the operators of {name} for a bundle with ML-DSA roots"),
     }

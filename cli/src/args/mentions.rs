@@ -147,7 +147,11 @@ fn words(rest: &str) -> Vec<String> {
         // An elision.
         .filter(|word| *word != "…")
         .map(|word| match word {
-            "PID" | "UID" | "NODE_ID" | "$$" | "{uid}" | "{node_id}" => "1".to_owned(),
+            "PID" | "UID" | "NODE_ID" | "$$" | "{uid}" | "{node_id}" | "{first_index}" => {
+                "1".to_owned()
+            }
+            "{endpoint_url}" => "https://partner.example".to_owned(),
+            "{start_time}" => "24h".to_owned(),
             "NUMBER" | "{number}" => "1".to_owned(),
             "DUTY" | "{name}" => "gdpr".to_owned(),
             "PIN" | "{pin}" => "0".repeat(64),

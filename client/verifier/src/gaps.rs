@@ -84,14 +84,17 @@ fn next_step(gap: &Gap) -> String {
         GapKind::Unreadable => {
             "Run `mintmark doctor`, which names the objects to restore".to_owned()
         }
-        GapKind::Misdated => format!("Read them with `mintmark audit tail --from {}`", gap.first),
+        GapKind::Misdated => format!(
+            "Read them with `mintmark audit tail --from {first_index}`",
+            first_index = gap.first
+        ),
         GapKind::Restored if !gap.vkey.is_empty() => {
-            let key = format!("--vkey '{}'", gap.vkey);
+            let key = &gap.vkey;
             let command = match gap.since_ms {
-                0 => format!("mintmark audit verify URL {key} --print"),
+                0 => format!("mintmark audit verify URL --vkey '{key}' --print"),
                 since_ms => format!(
-                    "mintmark audit export lost.tar --source URL {key} --since {} && mintmark audit verify lost.tar {key} --print",
-                    Timestamp::from_unix_millis(since_ms).floor_to_second()
+                    "mintmark audit export lost.tar --source URL --vkey '{key}' --since {start_time} && mintmark audit verify lost.tar --vkey '{key}' --print",
+                    start_time = Timestamp::from_unix_millis(since_ms).floor_to_second()
                 ),
             };
             format!("Read the previous log from an archive or a copy with `{command}`")
