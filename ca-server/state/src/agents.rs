@@ -437,7 +437,8 @@ impl State {
             return Err(CommandRefusal::not_the_last_key(agent));
         }
         let last_seen = record.last_issued_at_ms.max(record.attested_at_ms);
-        if Timestamp::from_unix_millis(last_seen) < self.resume_cutoff(now) {
+        // Downtime counts too: it looks the same as disks that were reverted to before a ban.
+        if now.since(Timestamp::from_unix_millis(last_seen)) > RESUME_OFFLINE_MAX {
             return Err(CommandRefusal::agent_silent(agent));
         }
         Ok((agent, proven))

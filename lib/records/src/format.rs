@@ -91,7 +91,7 @@ pub const FORMAT_ARCHIVE_INDEX: u32 = 9;
 pub const FORMAT_ARCHIVE_RETENTION: u32 = 9;
 /// First format in which a new epoch can reapply any number of bans and evictions.
 pub const FORMAT_LARGE_RESTORES: u32 = 9;
-/// First format in which the records of departed nodes expire, and the servers' downtime does not count against nodes.
+/// First format in which the records of departed nodes expire.
 pub const FORMAT_AGENT_EXPIRY: u32 = 9;
 /// First format in which the audit event of every server token differs from that of a node's token.
 pub const FORMAT_SERVER_TOKEN_EVENTS: u32 = 9;

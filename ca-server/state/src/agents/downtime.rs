@@ -1,4 +1,4 @@
-//! Records long gaps in cluster time, which do not count against offline nodes.
+//! Records long gaps in cluster time, which do not count towards the expiry of agent records.
 //!
 //! A running cluster commits a command every minute, so a gap is an outage, a restore or a clock jump. Gaps are at least
 //! a day of uptime apart, which bounds their number.
@@ -8,7 +8,6 @@ use std::time::Duration;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{self as wire, downtime::Gap};
 
-use super::RESUME_OFFLINE_MAX;
 use crate::State;
 use crate::core::format::FORMAT_AGENT_EXPIRY;
 
@@ -37,20 +36,16 @@ impl Downtime {
     /// Drops the gaps that precede the last `uptime`, and returns the start of that period. Returns `None` if the period
     /// may contain a gap from before the recording started.
     pub(super) fn retain_uptime(&mut self, uptime: Duration, now: Timestamp) -> Option<Timestamp> {
-        let start = start_of_uptime(self.0.gaps.iter(), uptime, now);
+        let start = start_of_uptime(&self.0.gaps, uptime, now);
         self.0.gaps.retain(|gap| gap.end_ms > start.unix_millis());
         (start.unix_millis() >= self.0.recorded_since_ms).then_some(start)
     }
 }
 
 /// Goes back from `now` by `uptime`, skipping the gaps.
-fn start_of_uptime<'a>(
-    gaps: impl DoubleEndedIterator<Item = &'a Gap>,
-    uptime: Duration,
-    now: Timestamp,
-) -> Timestamp {
+fn start_of_uptime(gaps: &[Gap], uptime: Duration, now: Timestamp) -> Timestamp {
     let mut start_ms = now.saturating_sub(uptime).unix_millis();
-    for gap in gaps.rev() {
+    for gap in gaps.iter().rev() {
         if gap.end_ms > start_ms {
             start_ms = start_ms.saturating_sub(gap.end_ms.saturating_sub(gap.start_ms));
         }
@@ -78,19 +73,5 @@ impl State {
                 end_ms: now_ms,
             });
         }
-    }
-
-    /// Returns the earliest time at which an agent can have received its last SVID, and still resume.
-    pub(super) fn resume_cutoff(&self, now: Timestamp) -> Timestamp {
-        // The cluster may have run during a gap that ends in a restore, and replaced the keys that the backup contains.
-        let epoch_ms = self
-            .epoch_start()
-            .map_or(i64::MIN, |epoch| epoch.began_at_ms);
-        let gaps = self.downtime.iter().flat_map(|downtime| &downtime.0.gaps);
-        start_of_uptime(
-            gaps.filter(|gap| gap.start_ms >= epoch_ms),
-            RESUME_OFFLINE_MAX,
-            now,
-        )
     }
 }

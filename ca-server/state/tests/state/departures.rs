@@ -143,14 +143,24 @@ fn bans_and_protections_against_a_second_join_never_expire() {
 }
 
 #[test]
-fn a_gap_in_cluster_time_counts_as_one_day() {
+fn an_old_disk_snapshot_does_not_revive_a_banned_agent() {
+    let mut snapshot = cluster_in(FORMAT_NEWEST);
+    let node = join_with_token(&mut snapshot, "t");
+    // The snapshot has no trace of a later ban, and starts without a new epoch.
+    skip(&mut snapshot, 29 * DAY);
+    assert!(can_resume(&snapshot, &node));
+    skip(&mut snapshot, 2 * DAY);
+    assert!(has_record(&snapshot, &node) && !can_resume(&snapshot, &node));
+}
+
+#[test]
+fn a_gap_in_cluster_time_counts_as_one_day_towards_expiry() {
     let mut cluster = cluster_in(FORMAT_NEWEST);
     let node = join_with_token(&mut cluster, "t");
     for gap in [400 * DAY, 3 * DAY] {
         run_days(&mut cluster, 14);
         skip(&mut cluster, gap);
     }
-    assert!(can_resume(&cluster, &node));
     run_days(&mut cluster, 2);
     assert!(!can_resume(&cluster, &node) && has_record(&cluster, &node));
     run_days(&mut cluster, 1);
