@@ -141,8 +141,15 @@ impl Inventory {
 
     /// Returns the backups that newer ones have replaced.
     pub fn replaced(&self, keep_count: usize) -> Vec<StoredBackup> {
-        let groups = self.groups().into_iter();
-        let surplus = groups.flat_map(|group| group.iter().rev().skip(keep_count));
+        let [confirmed, interrupted, current] = self.groups();
+        let groups = [
+            confirmed.iter().collect(),
+            series_ends_last(interrupted),
+            current.iter().collect(),
+        ];
+        let surplus = groups
+            .into_iter()
+            .flat_map(|group: Vec<_>| group.into_iter().rev().skip(keep_count));
         // A truncated file stays for its normal lifetime, so that an operator learns of the damage.
         let oldest_recent = self.complete.iter().rev().nth(keep_count.saturating_sub(1));
         let is_outlived =
@@ -166,12 +173,33 @@ impl Inventory {
             .truncated
             .iter()
             .chain(current)
-            .chain(interrupted)
+            .chain(series_ends_last(interrupted))
             .chain(confirmed);
         all.filter(|one| protected.iter().flatten().all(|kept| kept.name != one.name))
             .cloned()
             .collect()
     }
+
+    /// Returns the latest backup if it is on probation and a confirmed one exists. Its successor may take its space as a
+    /// last resort, because a probation could otherwise never end on a volume with room for two backups.
+    pub fn replaceable_latest(&self) -> Option<&StoredBackup> {
+        let has_confirmed = self.complete.iter().any(StoredBackup::is_confirmed);
+        self.latest()
+            .filter(|last| has_confirmed && !last.is_confirmed())
+    }
+}
+
+/// Orders backups by ascending value. Any series may be the one with the correct time, so the last backup of each
+/// outranks all others.
+fn series_ends_last(backups: &[StoredBackup]) -> Vec<&StoredBackup> {
+    let (mut ordered, mut ends) = (Vec::new(), Vec::new());
+    let series = backups.chunk_by(|one, next| one.manifest.series == next.manifest.series);
+    for (last, earlier) in series.filter_map(<[StoredBackup]>::split_last) {
+        ordered.extend(earlier);
+        ends.push(last);
+    }
+    ordered.append(&mut ends);
+    ordered
 }
 
 pub(super) fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a StoredBackup>) -> u64 {

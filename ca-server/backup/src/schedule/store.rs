@@ -89,6 +89,9 @@ impl BackupStore {
         if !self.inventory.is_due(tick.now, self.config.interval) {
             return Ok(false);
         }
+        budget
+            .expendable
+            .extend(self.inventory.replaceable_latest().cloned());
         budget.check(OVERHEAD_BYTES)?;
         self.write(tick, start, budget).await?;
         self.refresh(tick).await?;

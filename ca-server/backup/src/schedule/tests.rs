@@ -226,88 +226,96 @@ fn inject_fault(server: &mut Server, draw: &dyn Fn(u64) -> u64) -> (u64, bool) {
     (2, false)
 }
 
-#[expect(clippy::too_many_lines, reason = "one generated history")]
+/// Runs one probation's worth of periods with faults, and checks the directory after each.
+async fn run_faults(server: &mut Server, keep: usize, draw: &impl Fn(u64) -> u64) {
+    server.back_up(keep).await;
+    let good = server.complete_files();
+    // Half of the episodes start with a wrong clock. Until it comes near the true time, no backup is a replacement.
+    server.clock_error = [0, 0, -YEAR, YEAR][draw(4) as usize];
+    let mut is_misdated = true;
+    for _ in 0..PROBATION_PERIODS {
+        let (chunk_count, may_fail) = inject_fault(server, draw);
+        let before = server.complete_files();
+        let has_room = server.free_bytes() >= RESERVE + 2 * BACKUP_BYTES;
+        let made = server.pass(PERIOD + 1, chunk_count).await;
+        server.volume.disk.clear_planned_faults();
+        if may_fail || draw(4) == 0 {
+            server.cut_power();
+        }
+        let (after, name) = (server.complete_files(), server.naming.name_at(server.now()));
+        is_misdated &= server.clock_error > 0 || server.clock_error == -YEAR;
+        assert!(
+            before.is_empty() || !after.is_empty(),
+            "the only backup was deleted"
+        );
+        assert!(
+            may_fail || server.free_bytes() >= RESERVE || after.len() <= 3,
+            "backups did not yield"
+        );
+        if made == Some(true) {
+            assert!(
+                after.contains(&name) && chunk_count == 2,
+                "a backup that is not durable was counted"
+            );
+            assert!(server.free_bytes() >= RESERVE, "a backup used the reserve");
+            assert!(
+                may_fail || after.len() <= 3 * keep,
+                "too many backups are kept"
+            );
+            assert_eq!(
+                server.pass(10, 2).await,
+                Some(false),
+                "the next backup came early"
+            );
+        }
+        if has_room && chunk_count == 2 && !may_fail {
+            assert!(made.is_some(), "a backup failed without a cause");
+        }
+        if has_room && !after.contains(&name) {
+            assert_eq!(after, before, "a backup was deleted without a replacement");
+        }
+        let lost: Vec<_> = good
+            .iter()
+            .filter(|name| before.contains(*name) && !after.contains(*name))
+            .collect();
+        if is_misdated {
+            let newest = good.intersection(&before).last();
+            assert!(
+                !has_room || lost.is_empty(),
+                "a misdated backup replaced {lost:?}"
+            );
+            assert!(
+                may_fail || newest.is_none_or(|name| after.contains(name)),
+                "the last good backup is gone"
+            );
+        }
+    }
+}
+
+/// Once all faults end, the directory returns to `keep` backups with their manifests, and nothing is reported.
+async fn check_recovery(server: &mut Server, keep: usize) {
+    (server.clock_error, server.cluster_time) = (0, 0);
+    *server.volume.data_bytes.lock() = 0;
+    server.true_time += 10 * PERIOD;
+    server.back_up(PROBATION_PERIODS + 1).await;
+    assert_eq!(
+        (
+            server.complete_files().len(),
+            server.volume.disk.files().len()
+        ),
+        (keep, 2 * keep)
+    );
+    assert_eq!(server.problems(), []);
+}
+
 async fn run_history(seed: u64) {
     let entropy = SeededEntropy::new(seed);
     let draw = |bound: u64| draw_u64(&entropy) % bound;
     let keep = 1 + draw(4) as usize;
     let mut server = Server::new(seed, keep);
     for _ in 0..2 {
-        server.back_up(keep).await;
-        let good = server.complete_files();
-        // Half of the episodes start with a wrong clock. Until it comes near the true time, no backup is a replacement.
-        server.clock_error = [0, 0, -YEAR, YEAR][draw(4) as usize];
-        let mut is_misdated = true;
-        for _ in 0..PROBATION_PERIODS {
-            let (chunk_count, may_fail) = inject_fault(&mut server, &draw);
-            let before = server.complete_files();
-            let has_room = server.free_bytes() >= RESERVE + 2 * BACKUP_BYTES;
-            let made = server.pass(PERIOD + 1, chunk_count).await;
-            server.volume.disk.clear_planned_faults();
-            if may_fail || draw(4) == 0 {
-                server.cut_power();
-            }
-            let (after, name) = (server.complete_files(), server.naming.name_at(server.now()));
-            is_misdated &= server.clock_error > 0 || server.clock_error == -YEAR;
-            assert!(
-                before.is_empty() || !after.is_empty(),
-                "the only backup was deleted"
-            );
-            assert!(
-                may_fail || server.free_bytes() >= RESERVE || after.len() <= 3,
-                "backups did not yield"
-            );
-            if made == Some(true) {
-                assert!(
-                    after.contains(&name) && chunk_count == 2,
-                    "a backup that is not durable was counted"
-                );
-                assert!(server.free_bytes() >= RESERVE, "a backup used the reserve");
-                assert!(
-                    may_fail || after.len() <= 3 * keep,
-                    "too many backups are kept"
-                );
-                assert_eq!(
-                    server.pass(10, 2).await,
-                    Some(false),
-                    "the next backup came early"
-                );
-            }
-            if has_room && chunk_count == 2 && !may_fail {
-                assert!(made.is_some(), "a backup failed without a cause");
-            }
-            if has_room && !after.contains(&name) {
-                assert_eq!(after, before, "a backup was deleted without a replacement");
-            }
-            let lost: Vec<_> = good
-                .iter()
-                .filter(|name| before.contains(*name) && !after.contains(*name))
-                .collect();
-            if is_misdated {
-                let newest = good.intersection(&before).last();
-                assert!(
-                    !has_room || lost.is_empty(),
-                    "a misdated backup replaced {lost:?}"
-                );
-                assert!(
-                    may_fail || newest.is_none_or(|name| after.contains(name)),
-                    "the last good backup is gone"
-                );
-            }
-        }
-        // Once all faults end, the directory returns to `keep` backups with their manifests, and nothing is reported.
-        (server.clock_error, server.cluster_time) = (0, 0);
-        *server.volume.data_bytes.lock() = 0;
-        server.true_time += 10 * PERIOD;
-        server.back_up(PROBATION_PERIODS + 1).await;
-        assert_eq!(
-            (
-                server.complete_files().len(),
-                server.volume.disk.files().len()
-            ),
-            (keep, 2 * keep)
-        );
-        assert_eq!(server.problems(), []);
+        run_faults(&mut server, keep, &draw).await;
+        check_recovery(&mut server, keep).await;
     }
 }
 
@@ -338,6 +346,37 @@ async fn no_good_backup_is_deleted_while_the_clock_is_wrong_even_soon_after_an_o
             );
         }
     }
+}
+
+#[tokio::test]
+async fn the_last_good_backup_after_an_outage_survives_the_correction_of_a_wrong_clock() {
+    for error in [-YEAR, YEAR] {
+        let mut server = Server::new(0, 2);
+        server.back_up(1).await;
+        server.true_time += 10 * PERIOD;
+        server.back_up(2).await;
+        let good = server.complete_files().pop_last().unwrap();
+        for clock_error in [error, 0] {
+            server.clock_error = clock_error;
+            server.back_up(3).await;
+        }
+        assert!(server.complete_files().contains(&good), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn backups_continue_after_a_gap_with_room_for_only_two() {
+    let mut server = Server::new(0, 1);
+    server.back_up(1).await;
+    let confirmed = server.complete_files();
+    // One more backup and its overhead fit, but not two.
+    let data_bytes = server.free_bytes() - RESERVE - 5 * BACKUP_BYTES / 2;
+    *server.volume.data_bytes.lock() = data_bytes;
+    server.true_time += YEAR;
+    server.back_up(PROBATION_PERIODS).await;
+    assert!(server.complete_files().is_superset(&confirmed));
+    server.back_up(1).await;
+    assert_eq!(server.complete_files().len(), 1);
 }
 
 #[tokio::test]
