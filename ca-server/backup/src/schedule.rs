@@ -19,6 +19,7 @@ use mintmark_consensus::ClockState;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::job_failures::{BACKUP_SOURCE_PROBLEM, JobFailures, ServerJob};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use mintmark_signer::KeyringError;
 use thiserror::Error;
 
 use self::directory::BackupDirectory;
@@ -54,6 +55,20 @@ enum ScheduleError {
     ClockSkew,
 }
 
+impl ScheduleError {
+    /// Returns true if the server has yet to unseal, join or find a leader. This is normal at startup, and has its own
+    /// finding if it lasts. The alert for overdue backups still fires.
+    fn is_waiting_for_server(&self, has_leader: bool) -> bool {
+        match self {
+            Self::Source(CreateBackupError::Keyring(error)) => {
+                error.is_sealed() || matches!(error, KeyringError::NoWrappedDataKey)
+            }
+            Self::Source(CreateBackupError::RecordInAuditLog(_)) => !has_leader,
+            _ => false,
+        }
+    }
+}
+
 /// The job that creates a server's scheduled backups.
 #[derive(Debug)]
 pub struct BackupScheduler {
@@ -86,7 +101,7 @@ impl BackupScheduler {
         let mut store = BackupStore::new(self.config.clone(), directory, Some(legacy));
         let stop = self.source.tasks.cancellation_token();
         let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
-        let (mut is_unrecorded, mut is_first) = (false, true);
+        let mut is_unrecorded = false;
         while schedule.next().await {
             let Some(tick) = self.tick() else { continue };
             if self.metrics.is_pending() {
@@ -94,6 +109,7 @@ impl BackupScheduler {
                 let _ = tokio::time::timeout(CHECK_INTERVAL, store.refresh(&tick)).await;
                 self.metrics.update(&store);
             }
+            let has_leader = self.source.consensus.leader().is_some();
             let result = tokio::select! {
                 biased;
                 result = Box::pin(self.back_up_if_due(&mut store, &tick, &mut is_unrecorded)) => result,
@@ -101,14 +117,13 @@ impl BackupScheduler {
             };
             self.metrics.update(&store);
             report::report_problems(&store, self.source.host.clock.now(), &self.job_failures);
-            // A server that has just started may still be unsealing, or waiting for an election.
-            if std::mem::take(&mut is_first) && matches!(result, Err(ScheduleError::Source(_))) {
-                continue;
-            }
             let Err(error) = result else {
                 self.job_failures.clear_failure(ServerJob::Backup);
                 continue;
             };
+            if error.is_waiting_for_server(has_leader) {
+                continue;
+            }
             let mut reason = describe_with_causes(&error);
             if matches!(error, ScheduleError::Storage(_)) {
                 reason = format!("{}: {reason}", self.config.dir.display());

@@ -9,6 +9,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::{SeededEntropy, draw_u64};
 use mintmark_runtime::disk::{Disk, DiskLock, DiskSpace, MODE_SECRET, StoreBackend};
 use mintmark_runtime::testing::disk::{DiskOperation, SimDisk};
+use mintmark_signer::VaultError;
 use mintmark_state::testing::TestCluster;
 use tokio::sync::mpsc;
 
@@ -415,4 +416,21 @@ async fn misdated_truncated_and_crowded_backups_are_reported_until_the_advice_is
     server.store.config.keep_count = 4;
     server.pass(10, 2).await;
     assert_eq!(server.problems(), []);
+}
+
+#[test]
+fn the_schedule_waits_for_unsealing_and_elections_but_reports_other_failures() {
+    use CreateBackupError::{Interrupted, Keyring, RecordInAuditLog};
+    let missing = KeyringError::NoRecord { name: "key".into() };
+    for (cause, has_leader, waits) in [
+        (Keyring(VaultError::Sealed.into()), true, true),
+        (Keyring(KeyringError::NoWrappedDataKey), true, true),
+        (Keyring(missing), true, false),
+        (RecordInAuditLog("timeout".into()), false, true),
+        (RecordInAuditLog("timeout".into()), true, false),
+        (Interrupted, false, false),
+    ] {
+        let error = ScheduleError::Source(cause);
+        assert_eq!(error.is_waiting_for_server(has_leader), waits, "{error:?}");
+    }
 }
