@@ -22,7 +22,7 @@ use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use tonic::transport::Channel;
 
 use crate::backup::restore_report::{
-    print_restore_report, restore_failure, warn_about_time_reset, with_remaining_steps,
+    confirm_time_reset, print_restore_report, restore_failure, with_remaining_steps,
 };
 use crate::backup::{LostDenialsArgs, api_key_ids, check_no_server_runs};
 use crate::credential_disk::with_credentials;
@@ -73,7 +73,7 @@ async fn from_survivor(
             check_no_server_runs(context, state, config, found.pin, Some(found.node_id)).await;
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
-    warn_about_time_reset(state, context.now());
+    confirm_time_reset(state, context.now(), lost.is_dry_run())?;
     if lost.is_dry_run() {
         let keys = api_key_ids(state);
         let denials = lost.selected_denials(period.as_ref(), &keys, context)?;

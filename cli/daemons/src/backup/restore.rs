@@ -18,7 +18,7 @@ use mintmark_state::State;
 use super::federation_notice::restore_notice;
 use super::lost_denials::LostDenialsArgs;
 use super::open_backup::BackupFileArgs;
-use super::restore_report::{print_restore_report, restore_failure, warn_about_time_reset};
+use super::restore_report::{confirm_time_reset, print_restore_report, restore_failure};
 use crate::credential_disk::with_credentials;
 use crate::stopped_server::{give_files_to_service_user, load_stopped_server_config};
 
@@ -62,7 +62,7 @@ pub fn restore(args: RestoreArgs, context: &Context) -> LocalBoxFuture<'_, Resul
             let checked = check_no_server_runs(context, state, &config, *pin, None).await;
             checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
         }
-        warn_about_time_reset(state, context.now());
+        confirm_time_reset(state, context.now(), lost.is_dry_run())?;
         let is_superseded = warn_of_later_authority(state, period.as_ref());
         if let Some(notice) = restore_notice(state, is_superseded, context.now()) {
             print_note(&notice);
