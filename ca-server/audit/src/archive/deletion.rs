@@ -78,7 +78,7 @@ impl Deletion {
 impl Round {
     async fn delete_expired(&self, end: u64) -> Result<(), RoundError> {
         let reader = self.reader(&self.released)?;
-        let cutoff = self.bundle_time_ms(&reader, end / TILE_WIDTH).await?;
+        let cutoff = self.event_time_ms(&reader, end).await?;
         // The drop may result from a clock or a period that has since been corrected.
         if cutoff.is_none() || cutoff >= self.expiry_cutoff_ms() {
             return Ok(());

@@ -23,6 +23,8 @@ use crate::tail::{CHUNK_BYTES_MAX, read_when_stored};
 const STEP_MAX: Duration = Duration::from_hours(1);
 /// The period that one step can drop, so that a clock that jumps ahead does not empty the archive.
 const EXPIRED_PER_STEP_MAX_MS: i64 = 24 * 60 * 60 * 1000;
+/// A running cluster fills a bundle far more often than this.
+const TIME_BETWEEN_RELEASES_MAX: Duration = Duration::from_hours(90 * 24);
 
 #[derive(Debug, Default)]
 pub(super) struct ExpirySchedule {
@@ -64,6 +66,13 @@ impl Round {
         if expired == 0 {
             return Ok(());
         }
+        if self.is_clock_ahead_of_log().await? {
+            tracing::warn!(
+                "audit events do not expire until newer ones are released, because the clock is months ahead of the \
+                 last released event; if the clock is wrong, see `mintmark help runbooks/wrong-clock`"
+            );
+            return Ok(());
+        }
         if self.expiry_cutoff_ms() < Some(cutoff)
             || self
                 .consensus
@@ -81,6 +90,24 @@ impl Round {
         self.propose(Body::RecordAuditArchive(record)).await?;
         tracing::info!(first_available = expired, "dropped expired audit events");
         Ok(())
+    }
+
+    /// Returns true if the last released event is much older than the local window. After a jump of the clock, that
+    /// remains so for a whole window, across restarts and elections.
+    async fn is_clock_ahead_of_log(&self) -> Result<bool, RoundError> {
+        let (reader, released) = (self.reader(&self.released)?, self.storage.released);
+        let time = match self
+            .event_time_ms(&reader, released.saturating_sub(1))
+            .await?
+        {
+            // The next event is local, so it is readable without the archive.
+            None => self.event_time_ms(&reader, released).await?,
+            time => time,
+        };
+        let window = Duration::from_secs(self.settings.keep_local_seconds);
+        let age_max = window.saturating_add(window / STEPS_PER_WINDOW + TIME_BETWEEN_RELEASES_MAX);
+        let oldest = self.host.clock.now().saturating_sub(age_max);
+        Ok(time.is_some_and(|time| time < oldest.unix_millis()))
     }
 
     /// Returns the start of the last bundle whose first event is older than `cutoff`, or 0 if that drops nothing.
@@ -115,7 +142,7 @@ impl Round {
                 .start
                 .midpoint(bundles.end)
                 .min(2 * bundles.start - first);
-            match self.bundle_time_ms(reader, probe).await? {
+            match self.event_time_ms(reader, probe * TILE_WIDTH).await? {
                 Some(time) => (bundles.end, found) = (probe, Some((probe, time))),
                 None => bundles.start = probe + 1,
             }
@@ -123,26 +150,30 @@ impl Round {
         Ok(found)
     }
 
-    /// Returns the time of a bundle's first event, unless that is unreadable or a wrong clock put it in the future.
-    pub(super) async fn bundle_time_ms(
+    /// Returns the time of an event, unless it is unreadable or a wrong clock put it in the future.
+    pub(super) async fn event_time_ms(
         &self,
         reader: &VerifiedTiles,
-        bundle: u64,
+        index: u64,
     ) -> Result<Option<i64>, RoundError> {
-        let first = bundle * TILE_WIDTH;
-        let leaves = if first < reader.size() {
-            match reader.bundle(bundle).await {
+        let leaf = if index < reader.size() {
+            match reader.bundle(index / TILE_WIDTH).await {
                 Err(ArchiveError::Store(error @ ObjectError::Unavailable(_))) => {
                     return Err(error.into());
                 }
-                read => read.unwrap_or_default(),
+                read => read
+                    .unwrap_or_default()
+                    .into_iter()
+                    .nth((index % TILE_WIDTH) as usize),
             }
         } else {
-            read_when_stored(&*self.audit.leaves, first, first + 1, CHUNK_BYTES_MAX)
+            read_when_stored(&*self.audit.leaves, index, index + 1, CHUNK_BYTES_MAX)
                 .await
                 .map_err(RoundError::local)?
+                .into_iter()
+                .next()
         };
-        let leaf = leaves.first().and_then(|leaf| Leaf::decode(&**leaf).ok());
+        let leaf = leaf.and_then(|leaf| Leaf::decode(&*leaf).ok());
         let past = 1..=self.host.clock.now().unix_millis();
         Ok(leaf
             .map(|leaf| leaf.time_ms)

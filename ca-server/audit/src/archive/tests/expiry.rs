@@ -1,7 +1,9 @@
 //! The archive's retention period, with and without a lifecycle rule.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_identity::clock::ManualClock;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_tlog::prefix::TreePrefix;
 use prost::Message as _;
@@ -178,4 +180,23 @@ async fn a_copy_with_a_numeric_name_is_not_deleted_as_an_expired_log() {
     let paths = site.store.paths();
     assert!(!paths.contains(&BUNDLE.to_owned()));
     assert!(copy.iter().all(|path| paths.contains(path)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clock_that_is_a_year_ahead_drops_nothing_even_without_the_archive() {
+    let site = Site::released_in_newest_format().await;
+    site.set(|settings| settings.keep_archive_seconds = 1_000)
+        .await;
+    let dropped_after = async |days: u64| {
+        let mut round = site.round();
+        let clock = ManualClock::new(round.host.clock.now());
+        clock.advance(Duration::from_hours(days * 24));
+        round.host.clock = Arc::new(clock);
+        round.expire_events().await.unwrap();
+        round.storage.dropped
+    };
+    assert_eq!(dropped_after(365).await, 0);
+    site.store.remove(BUNDLE).unwrap();
+    assert_eq!(dropped_after(365).await, 0);
+    assert_eq!(dropped_after(30).await, 256);
 }
