@@ -72,6 +72,16 @@ impl LostDenial {
         }
     }
 
+    /// Creates a precautionary removal of the archive's retention period, which may have been lengthened.
+    #[must_use]
+    pub fn archive_retention_removal() -> Self {
+        Self {
+            action: Withdrawal::SettingsChange.action().to_owned(),
+            subject: rules::ARCHIVE_RETENTION.to_owned(),
+            ..Self::default()
+        }
+    }
+
     /// Returns the denial's category.
     #[must_use]
     pub fn kind(&self) -> Option<DenialKind> {

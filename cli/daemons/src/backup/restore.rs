@@ -1,17 +1,20 @@
 //! `mintmark backup restore`: restores the cluster from a backup.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ca_server::config::Config;
 use ca_server::restore::{self, dry_run, source_cluster};
 use clap::Args;
 use mintmark_backup::content::VerifiedBackup;
 use mintmark_backup::restore::ExaminedBackup;
+use mintmark_backup::restore::denials::LostDenial;
 use mintmark_backup::restore::log_copy::LostPeriod;
 use mintmark_cli_common::context::Context;
 use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
+use mintmark_identity::duration::DurationText;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_state::State;
 
@@ -74,11 +77,14 @@ pub fn restore(args: RestoreArgs, context: &Context) -> LocalBoxFuture<'_, Resul
                  restore still apply",
             );
         }
+        warn_of_writable_archive(&config);
+        let retention = remove_unknown_retention(state, period.as_ref());
         // Operators delete their data after a successful dry run, so all checks that do not require an empty directory must
         // run before this point.
         if lost.is_dry_run() {
             let keys = api_key_ids(state);
-            let denials = lost.selected_denials(period.as_ref(), &keys, context)?;
+            let mut denials = lost.selected_denials(period.as_ref(), &keys, context)?;
+            denials.extend(retention);
             let report =
                 dry_run::from_backup(&context.host, &config, restorable, &denials, taken_epoch)
                     .await;
@@ -90,12 +96,13 @@ pub fn restore(args: RestoreArgs, context: &Context) -> LocalBoxFuture<'_, Resul
                 context,
             );
         }
-        let denials = lost.denials_to_repeat(
+        let mut denials = lost.denials_to_repeat(
             period.as_ref(),
             state.last_command_time(),
             api_key_ids(state),
             context,
         )?;
+        denials.extend(retention);
         let open = || backup.open();
         let report = restore::restore_from_backup(
             &context.host,
@@ -110,6 +117,33 @@ pub fn restore(args: RestoreArgs, context: &Context) -> LocalBoxFuture<'_, Resul
         let report = report.map_err(|error| restore_failure(&error))?;
         print_restore_report(&report, &path, context)
     })
+}
+
+/// The restored server cannot distinguish a quiet production cluster from a lost one.
+fn warn_of_writable_archive(config: &Config) {
+    if let Some(archive) = &config.audit_archive
+        && !archive.read_only
+    {
+        print_note(&format!(
+            "the restored server will write to {}. If this is a drill, add `read_only = true` to [audit.archive] \
+             before you start it",
+            archive.url
+        ));
+    }
+}
+
+/// Without a copy of the log, the backup's retention period could delete events that an operator later decided to keep.
+fn remove_unknown_retention(state: &State, lost_period: Option<&LostPeriod>) -> Option<LostDenial> {
+    let retention = Duration::from_secs(state.settings()?.keep_archive_seconds);
+    if retention.is_zero() || lost_period.is_some() {
+        return None;
+    }
+    print_note(&format!(
+        "the restore removes the archive's retention period, which may have been lengthened after the backup. If it \
+         was not, set it again with `mintmark cluster settings --audit-keep-archive {}`",
+        DurationText(retention)
+    ));
+    Some(LostDenial::archive_retention_removal())
 }
 
 pub fn api_key_ids(state: &State) -> Vec<String> {

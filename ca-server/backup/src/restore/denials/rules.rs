@@ -22,6 +22,9 @@ pub(crate) const LOCKDOWN_POLICY: &str = r#"package mintmark
 deny contains "the policy was lost in a restore: set it again with `mintmark policy set`" if true
 "#;
 
+/// The subject of [`LostDenial::archive_retention_removal`]. No audit event has it.
+pub(super) const ARCHIVE_RETENTION: &str = "archive-retention";
+
 fn value_after<T: std::str::FromStr>(change: &Change, field: &str) -> Option<T> {
     values_after(change, field).first()?.parse().ok()
 }
@@ -43,6 +46,14 @@ pub(super) fn turn_sign_in_off(state: &State) -> Option<Body> {
 /// Disables sign-in unless the event shows that the identity provider is unchanged, and reapplies any TTL reductions
 /// and a switch to `--pq full`.
 pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialReplayStep {
+    if denial.subject == ARCHIVE_RETENTION
+        && let Some(old) = state.settings()
+    {
+        return DenialReplayStep::Command(change_settings(Settings {
+            keep_archive_seconds: 0,
+            ..old.clone()
+        }));
+    }
     let (Some(change), Some(old)) = (&denial.change, state.settings()) else {
         return DenialReplayStep::withdraw(turn_sign_in_off(state));
     };

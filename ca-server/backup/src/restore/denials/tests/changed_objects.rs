@@ -621,4 +621,8 @@ fn a_restore_drops_no_audit_events_that_an_operator_had_decided_to_keep() {
         assert_eq!((all.keep_local_seconds, all.drop_unarchived), expected);
         assert_eq!(all.keep_archive_seconds, 2 * expected.0);
     }
+    let without_log = [LostDenial::archive_retention_removal()];
+    let replay = Replay::in_current_format(old.state.clone(), &without_log, old.timestamp());
+    let all = replay.state.settings().unwrap();
+    assert_eq!((all.keep_local_seconds, all.keep_archive_seconds), (600, 0));
 }
