@@ -226,16 +226,28 @@ impl ArchivedEvents {
         Ok((shared < self.size() || shared == state.audit_size()).then_some(shared))
     }
 
-    /// Bisects `range` for the first event that is newer than the state. A gap, such as an expired beginning, is
-    /// harmless if an event that is older than the state follows it.
-    async fn first_after(&self, state: &State, mut range: Range<u64>) -> Result<u64> {
+    /// Bisects `range` for the first event that is newer than the state, or that differs from `original` if one is given.
+    /// A gap, such as an expired beginning, is harmless if it ends before that event's predecessor.
+    async fn first_after(
+        &self,
+        state: &State,
+        original: Option<&Self>,
+        mut range: Range<u64>,
+    ) -> Result<u64> {
         let end_of_state = (state.last_command_time().unix_millis(), state.audit_size());
         let mut gap = None;
         while !range.is_empty() {
             let middle = range.start.midpoint(range.end);
-            match self.get(middle).await {
-                Ok(leaf) if (leaf.time_ms, middle) >= end_of_state => range.end = middle,
-                Ok(_) => (range.start, gap) = (middle.saturating_add(1), None),
+            let is_later = match original {
+                Some(original) => self.differs_at(original, middle).await,
+                None => self
+                    .get(middle)
+                    .await
+                    .map(|leaf| (leaf.time_ms, middle) >= end_of_state),
+            };
+            match is_later {
+                Ok(true) => range.end = middle,
+                Ok(false) => (range.start, gap) = (middle.saturating_add(1), None),
                 Err(ReadArchiveError::Archive(error)) if error.damaged_path().is_some() => {
                     (range.start, gap) = (middle.saturating_add(1), Some(error))
                 }
@@ -243,6 +255,15 @@ impl ArchivedEvents {
             }
         }
         gap.map_or(Ok(range.end), |error| Err(error.into()))
+    }
+
+    /// Compares only the fields that erasure keeps.
+    async fn differs_at(&self, other: &Self, index: u64) -> Result<bool> {
+        if index >= other.size() {
+            return Ok(true);
+        }
+        let (ours, theirs) = (self.get(index).await?, other.get(index).await?);
+        Ok(ours.time_ms != theirs.time_ms || ours.action != theirs.action)
     }
 }
 
@@ -319,6 +340,7 @@ pub fn read_archive<'a>(
     store: &'a Arc<dyn ObjectStore>,
     state: &'a State,
     choice: LogChoice<'a>,
+    now: Timestamp,
 ) -> LocalBoxFuture<'a, Result<ArchivedPeriod>> {
     Box::pin(async move {
         let vkey = state
@@ -337,7 +359,7 @@ pub fn read_archive<'a>(
             period,
             follows: BTreeMap::new(),
         };
-        let later = read_later_logs(store, state, &own, choice).await?;
+        let later = read_later_logs(store, state, &own, choice, now).await?;
         let mut all = ArchivedPeriod {
             period: own.period,
             later_logs: Vec::new(),
@@ -363,12 +385,15 @@ async fn read_later_logs(
     state: &State,
     own: &LogTail,
     choice: LogChoice<'_>,
+    now: Timestamp,
 ) -> Result<Vec<LogTail>> {
     let mut names = other_logs(store.list("", LOGS_MAX).await?, state);
     names.retain(|name| !choice.excluded.contains(name));
     let mut logs = Vec::new();
     for log in names {
-        let read = read_later_log(store, &log, state).await.map_err(Box::new);
+        let read = read_later_log(store, &log, state, own, now)
+            .await
+            .map_err(Box::new);
         logs.extend(read.map_err(|source| ReadArchiveError::LaterLog { log, source })?);
     }
     for log in logs
@@ -400,11 +425,13 @@ fn other_logs(names: Vec<String>, state: &State) -> Vec<String> {
 }
 
 /// Returns `None` if the log has no events after the state. The log may have forked from the state's at any index, so
-/// its events are selected by time.
+/// its events are selected by time, unless the state's time is wrong.
 async fn read_later_log(
     store: &Arc<dyn ObjectStore>,
     name: &str,
     state: &State,
+    own: &LogTail,
+    now: Timestamp,
 ) -> Result<Option<LogTail>> {
     let log = match ArchivedLog::open(Arc::clone(store), Some(name)).await {
         // Its description and all of its checkpoints have expired.
@@ -423,8 +450,22 @@ async fn read_later_log(
     let (size, root) = (state.audit_size(), state.audit_root());
     let first = if size < events.size() && matches!(events.extends(size, &root).await, Ok(true)) {
         size.max(own_part.start)
+    } else if state.is_time_ahead_of(now) {
+        events
+            .first_after(state, Some(&own.events), own_part)
+            .await?
     } else {
-        events.first_after(state, own_part).await?
+        let by_time = events.first_after(state, None, own_part.clone()).await?;
+        // The state's wrong time may have passed by now. If the log started later, all events since the fork are newer.
+        if log.follows().get(&own.name) >= Some(&size) {
+            let fork = events.first_after(state, Some(&own.events), own_part.start..by_time);
+            match fork.await {
+                Err(ReadArchiveError::Archive(error)) if error.damaged_path().is_some() => by_time,
+                fork => fork?,
+            }
+        } else {
+            by_time
+        }
     };
     if first == events.size() {
         return Ok(None);

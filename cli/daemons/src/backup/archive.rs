@@ -11,6 +11,7 @@ use mintmark_backup::restore::log_copy::{KnownLeaf, LogCopyError, LostPeriod};
 use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
+use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::LogInfo;
 use mintmark_state::State;
 
@@ -50,8 +51,11 @@ pub async fn read_after_state(
     store: &Arc<dyn ObjectStore>,
     state: &State,
     choice: LogChoice<'_>,
+    now: Timestamp,
 ) -> Result<LostPeriod, Failure> {
-    let read = read_archive(store, state, choice).await.map_err(failure)?;
+    let read = read_archive(store, state, choice, now)
+        .await
+        .map_err(failure)?;
     for warning in &read.warnings {
         print_note(&format!("warning: {warning}"));
     }

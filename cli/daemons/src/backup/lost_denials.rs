@@ -175,7 +175,7 @@ impl LostDenialsArgs {
                 included: &self.include_log,
                 excluded: &self.exclude_log,
             };
-            return archive::read_after_state(&store, state, choice)
+            return archive::read_after_state(&store, state, choice, context.now())
                 .await
                 .map(Some);
         }

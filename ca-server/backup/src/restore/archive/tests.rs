@@ -85,9 +85,14 @@ fn archive(cluster: &TestCluster) -> Arc<MemoryStore> {
 
 async fn read(store: &Arc<MemoryStore>, backup: &TestCluster) -> Result<LostPeriod> {
     let store: Arc<dyn ObjectStore> = store.clone();
-    Ok(read_archive(&store, &backup.state, LogChoice::default())
-        .await?
-        .period)
+    Ok(read_archive(
+        &store,
+        &backup.state,
+        LogChoice::default(),
+        backup.timestamp(),
+    )
+    .await?
+    .period)
 }
 
 async fn assert_refused(store: &Arc<MemoryStore>, backup: &TestCluster, reason: &str) {
@@ -211,7 +216,13 @@ async fn a_log_that_ran_beside_the_backups_needs_a_choice() {
     assert_refused(&store, &backup, "from a drill").await;
     let (shared, log): (Arc<dyn ObjectStore>, _) = (store.clone(), ["2-0a0b0c0d".to_owned()]);
     for (included, excluded, count) in [(&log[..], &[][..], 2), (&[], &log, 1)] {
-        let read = read_archive(&shared, &backup.state, LogChoice { included, excluded }).await;
+        let read = read_archive(
+            &shared,
+            &backup.state,
+            LogChoice { included, excluded },
+            now.timestamp(),
+        )
+        .await;
         assert_eq!(denials(&read.unwrap().period).len(), count);
     }
     // Recorded sizes take precedence over the clocks.
@@ -238,9 +249,14 @@ async fn a_replica_without_the_newest_bundle_is_read_up_to_the_previous_checkpoi
         ))
         .unwrap();
     let store: Arc<dyn ObjectStore> = store;
-    let read = read_archive(&store, &backup.state, LogChoice::default())
-        .await
-        .unwrap();
+    let read = read_archive(
+        &store,
+        &backup.state,
+        LogChoice::default(),
+        backup.timestamp(),
+    )
+    .await
+    .unwrap();
     assert_eq!(denials(&read.period), ["agent.ban a"]);
     assert!(read.warnings.concat().contains("from event 800"));
 }
@@ -264,9 +280,33 @@ async fn a_future_dated_backup_gets_the_denials_after_the_time_was_reset() {
         ..LogChoice::default()
     };
     let store: Arc<dyn ObjectStore> = store;
-    let period = read_archive(&store, &backup.state, choice)
+    let period = read_archive(&store, &backup.state, choice, reset.timestamp())
         .await
         .unwrap()
         .period;
     assert_eq!(denials(&period), ["agent.ban a"]);
+}
+
+#[tokio::test]
+async fn a_future_dated_backup_gets_the_denials_of_a_log_that_forked_before_it() {
+    let mut restored = TestCluster::with_governance();
+    ban(&mut restored, "early");
+    let mut backup = restored.clone();
+    backup.sleep(HOUR);
+    backup.join(&format!("{AGENTS}b"), &[]);
+    restored.accept(local_actor(), Body::BeginEpoch(next_epoch(&restored.state)));
+    ban(&mut restored, "a");
+    let store = archive(&backup);
+    upload(&store, &restored, 8);
+    let mut description = LogDescription::parse(&store.remove("2-0a0b0c0d/log").unwrap()).unwrap();
+    let state = &backup.state;
+    description
+        .follows
+        .insert(state.audit_log_name().to_owned(), state.audit_size());
+    store.put("2-0a0b0c0d/log", description.to_string());
+    let store: Arc<dyn ObjectStore> = store;
+    for now in [restored.timestamp(), backup.timestamp()] {
+        let read = read_archive(&store, state, LogChoice::default(), now).await;
+        assert_eq!(denials(&read.unwrap().period), ["agent.ban a"]);
+    }
 }
