@@ -203,7 +203,12 @@ impl LostDenialsArgs {
         }
         // Released events may be lost or slow to read. They matter only if the local ones have nothing in common with the copy.
         let known = async |index| leaves.get(index).await.map_err(ComparisonFailure);
-        let first = log.first_local.max(log.first_available);
+        let first = if context.host.disk.is_file(path) {
+            log.first_local.max(log.first_available)
+        } else {
+            // A pipe allows no second attempt.
+            log.first_available
+        };
         let mut period =
             log_copy::read_log_copy_after_fork(context.open(path)?, first, known).await;
         if first > log.first_available
