@@ -228,13 +228,10 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_release_is_allowed(body.size)?;
         self.storage.prefix = self.verify_prefix(body)?;
-        self.audit_accepted_losses(context);
+        self.accept_losses(context);
         let record = &mut self.storage.record;
         record.released = body.size;
         record.edge_tiles.clone_from(&body.edge_tiles);
-        for object in &mut record.damaged {
-            object.accepted = true;
-        }
         if body.size > record.archived {
             self.drop_released_events(context);
         } else {

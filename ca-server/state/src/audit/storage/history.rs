@@ -56,16 +56,16 @@ impl State {
         if self.format_version() >= FORMAT_ARCHIVE_INDEX
             && self.settings().is_some_and(|all| all.drop_unarchived)
         {
-            self.audit_accepted_losses(context);
-            for object in &mut self.storage.record.damaged {
-                object.accepted = true;
-            }
+            self.accept_losses(context);
         }
     }
 
-    /// Appends an event for each loss that is about to be accepted. Offline verifiers excuse no other missing object.
-    pub(super) fn audit_accepted_losses(&mut self, context: &mut ApplyContext<'_>) {
+    /// Accepts the known losses, and appends an event for each. Offline verifiers excuse no other missing object.
+    pub(super) fn accept_losses(&mut self, context: &mut ApplyContext<'_>) {
         let mut damaged = self.storage.record.damaged.clone();
+        for object in &mut self.storage.record.damaged {
+            object.accepted = true;
+        }
         if damaged.is_empty() || self.format_version() < FORMAT_ARCHIVE_INDEX {
             return;
         }
