@@ -151,7 +151,7 @@ fn words(rest: &str) -> Vec<String> {
                 "1".to_owned()
             }
             "{endpoint_url}" => "https://partner.example".to_owned(),
-            "{start_time}" => "24h".to_owned(),
+            "{start_time}" | "{retention}" => "24h".to_owned(),
             "NUMBER" | "{number}" => "1".to_owned(),
             "DUTY" | "{name}" => "gdpr".to_owned(),
             "PIN" | "{pin}" => "0".repeat(64),

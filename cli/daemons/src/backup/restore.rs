@@ -140,8 +140,8 @@ fn remove_unknown_retention(state: &State, lost_period: Option<&LostPeriod>) -> 
     }
     print_note(&format!(
         "the restore removes the archive's retention period, which may have been lengthened after the backup. If it \
-         was not, set it again with `mintmark cluster settings --audit-keep-archive {}`",
-        DurationText(retention)
+         was not, set it again with `mintmark cluster settings --audit-keep-archive {retention}`",
+        retention = DurationText(retention)
     ));
     Some(LostDenial::archive_retention_removal())
 }
