@@ -17,7 +17,9 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 
 use crate::State;
 use crate::agents::RESUME_OFFLINE_MAX;
-use crate::authorities::{check_bundle_authority, check_new_authority, is_in_bundle};
+use crate::authorities::{
+    check_bundle_authority, check_new_authority, is_in_bundle, is_pending_or_in_bundle,
+};
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
@@ -67,7 +69,7 @@ impl State {
     }
 
     /// Keeps authorities in the bundle for as long as SVIDs from the lost period can be valid. Even one that the state knows
-    /// only as published may have become active since, so it must not be abandoned as unused.
+    /// only as prepared may have become active since, so it must not be abandoned as unused.
     pub(crate) fn assume_lost_issuance(&mut self, now: Timestamp) {
         let Some(ttls) = self.ttl_policy() else {
             return;
@@ -81,11 +83,7 @@ impl State {
             .map(|entry| ttls.jwt_svid_ttl_for(entry.jwt_svid_ttl));
         let jwt = requested.fold(ttls.jwt_svid, Duration::max);
         let signers = self.all_authorities().filter(|one| {
-            !one.tainted
-                && matches!(
-                    one.state(),
-                    AuthorityState::Published | AuthorityState::Active
-                )
+            !one.tainted && is_pending_or_in_bundle(one) && one.state() != AuthorityState::Old
         });
         for mut authority in signers.cloned().collect::<Vec<_>>() {
             let ttl = if authority.kind() == AuthorityKind::X509 {
@@ -98,7 +96,14 @@ impl State {
                 .unix_millis()
                 .min(authority.not_after_ms);
             authority.last_svid_not_after_ms = authority.last_svid_not_after_ms.max(end);
-            if authority.state() == AuthorityState::Published {
+            if authority.last_pod_svid_not_after_ms != 0 {
+                authority.last_pod_svid_not_after_ms = authority.last_svid_not_after_ms;
+            }
+            // The rotation keeps a successor that took a signing ceremony, or that partners depend on.
+            let will_sign = authority.state() == AuthorityState::Active
+                || authority.offline
+                || self.was_fetched_before_restore(&authority, now);
+            if !will_sign {
                 authority.state = AuthorityState::Old.into();
             }
             self.authorities.put(authority);

@@ -235,15 +235,15 @@ impl State {
             self.keep_only(server, body);
         }
         self.revoke_lost(&body.revoked_authorities);
-        if self.format_version() >= FORMAT_LARGE_RESTORES {
-            self.assume_lost_issuance(context.now);
-        }
         self.mistrust_keys(context.now);
         if let Some(evictions) = &mut self.evictions {
             evictions.remember_denied(&rebirth, context.now);
         }
         self.epochs.hold = None;
         self.epochs.rebirth = Some(rebirth);
+        if self.format_version() >= FORMAT_LARGE_RESTORES {
+            self.assume_lost_issuance(context.now);
+        }
         self.renumber_bundle(context);
         let leaf = Leaf {
             reason: body.ground.clone(),

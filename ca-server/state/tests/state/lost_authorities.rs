@@ -134,3 +134,23 @@ fn a_published_authority_stays_until_the_svids_of_the_lost_period_have_expired()
     cluster.sleep(4 * HOUR);
     cluster.accept(server_actor(1), retire);
 }
+
+#[test]
+fn a_successor_in_the_backup_stays_trusted_because_it_may_have_signed_since() {
+    for is_published in [false, true] {
+        let mut cluster = TestCluster::with_authorities();
+        let format = FORMAT_NEWEST;
+        cluster.accept(local_actor(), Body::RaiseFormat(RaiseFormat { format }));
+        let prepare = cluster.prepare("x1", AuthorityKind::X509, 2);
+        cluster.accept(server_actor(1), prepare);
+        if is_published {
+            cluster.accept(server_actor(1), publish_authority("x1"));
+        }
+        let epoch = next_epoch(&cluster.state);
+        cluster.accept(local_actor(), Body::BeginEpoch(epoch));
+        assert_eq!(cluster.state.trust_bundle().unwrap().x509.len(), 2);
+        let authority_id = "x1".into();
+        let retire = Body::RetireAuthority(RetireAuthority { authority_id });
+        cluster.refuse(server_actor(1), retire, Refusal::Conflict);
+    }
+}
