@@ -37,7 +37,9 @@ fn a_sealed_server_signs_again_with_its_key_and_a_tainted_authority_goes() {
     std::fs::rename(folder.join("kek"), &key).unwrap();
     server.is_rid_of("vault");
     server.is_rid_of("authorities");
-    server.runs(&server.is_told("tainted", "warning"));
+    let advice = server.is_told("tainted", "warning");
+    assert!(advice.contains(&revoke), "{advice}");
+    server.runs(&revoke);
     server.is_rid_of("tainted");
 }
 

@@ -1,6 +1,8 @@
 //! Pure checks that the authorities are active and rotated on time, and that no development or compromised authorities
 //! remain.
 
+use std::time::Duration;
+
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::subject::DEVELOPMENT_SUBJECT_MARKER;
 use mintmark_proto::mintmark::cluster::v1::{ListAuthoritiesResponse, Status, Trouble};
@@ -16,6 +18,9 @@ const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 /// it expires.
 const IMPORTED_LIFETIME_MAX_MS: i64 = 15 * 86_400_000 * OVERDUE_LIFETIME_DIVISOR;
 
+/// The time that agents take to replace the SVIDs of a tainted authority, and workloads to load the new ones.
+const SVID_REPLACEMENT_TIME: Duration = Duration::from_secs(15);
+
 pub fn authority_findings(
     authority_list: &ListAuthoritiesResponse,
     status: &Status,
@@ -23,7 +28,7 @@ pub fn authority_findings(
 ) -> Vec<Finding> {
     let mut findings = vec![
         rotation(authority_list, now),
-        tainted(authority_list, status),
+        tainted(authority_list, status, now),
         development(authority_list, status),
     ];
     findings.extend(self_signed_ml_dsa_root(authority_list));
@@ -131,7 +136,7 @@ fn rotation(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
         .fix(fix)
 }
 
-fn tainted(listed: &ListAuthoritiesResponse, status: &Status) -> Finding {
+fn tainted(listed: &ListAuthoritiesResponse, status: &Status, now: Timestamp) -> Finding {
     let is_trusted = |one: &&Authority| {
         use AuthorityState::{Active, Old, Published};
         one.tainted && matches!(one.state(), Published | Active | Old)
@@ -139,6 +144,10 @@ fn tainted(listed: &ListAuthoritiesResponse, status: &Status) -> Finding {
     let Some(tainted) = listed.authorities.iter().find(is_trusted) else {
         return Finding::ok("tainted", "no authority is tainted");
     };
+    let replaced_at = Timestamp::from_unix_millis(tainted.tainted_at_ms)
+        .saturating_add(Duration::from_secs(tainted.taint_spread_seconds))
+        .saturating_add(SVID_REPLACEMENT_TIME);
+    let revoke = format!("mintmark authority revoke {}", tainted.id);
     Finding::new(
         "tainted",
         Severity::Warning,
@@ -150,7 +159,10 @@ fn tainted(listed: &ListAuthoritiesResponse, status: &Status) -> Finding {
         _ if super::rotation::will_withdraw(status, &tainted.id) => {
             "wait: the cluster withdraws it once its SVIDs are replaced".to_owned()
         }
-        AuthorityState::Old => format!("mintmark authority revoke {}", tainted.id),
+        AuthorityState::Old if now < replaced_at => format!(
+            "wait until {replaced_at}, while connected agents replace its SVIDs. Then run `{revoke}`"
+        ),
+        AuthorityState::Old => revoke,
         _ => "wait until the next authority is active, then revoke this one".to_owned(),
     })
 }

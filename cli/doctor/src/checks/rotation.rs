@@ -228,10 +228,7 @@ fn stranded(status: &Status, names: &PartyNames) -> Option<Finding> {
     let finding = Finding::new("stranded", Severity::Warning, what).with_reason(
         "such an agent still trusts the stolen keys, so the removed server can take it over",
     );
-    Some(finding.fix(format!(
-        "{}. If the node is retired, run `mintmark agent delete ID`",
-        set_pin_advice(status)
-    )))
+    Some(finding.fix(set_pin_advice(status)))
 }
 
 fn pins(status: &Status, names: &PartyNames) -> Finding {
@@ -270,7 +267,8 @@ fn set_pin_advice(status: &Status) -> String {
         ""
     };
     format!(
-        "{when}set trust_domain_key = \"{pin}\" in its configuration, replacing the old pin, and restart it"
+        "{when}set trust_domain_key = \"{pin}\" in its configuration, replacing the old pin, and restart it. \
+         If the node is retired, run `mintmark agent delete ID`"
     )
 }
 
