@@ -12,7 +12,7 @@ use super::cluster::current_uid;
 use super::{binary, wait};
 
 /// How long a cluster may take to come up on a busy machine. Not a promise about speed.
-const START_LIMIT: Duration = Duration::from_secs(90);
+pub const START_LIMIT: Duration = Duration::from_secs(90);
 /// Exit code of a command that no server took.
 const UNAVAILABLE: i32 = 5;
 /// How long it may take to end there.

@@ -14,7 +14,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use chaos_tests::real_processes::cluster::current_uid;
-use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::dev::{DevCluster, START_LIMIT};
+use chaos_tests::real_processes::wait;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
@@ -62,7 +63,13 @@ fn start(directory: &Path) -> DevCluster {
     );
     let socket = directory.join("admin/server-1.sock");
     let socket = ["--server-socket", socket.to_str().unwrap()];
-    dev.json(&Vec::from_iter(create.split(' ').chain(socket)));
+    let create = Vec::from_iter(create.split(' ').chain(socket));
+    // The first election can leave the outcome unknown, and the entry then already exists.
+    wait::wait_until("the entry exists", START_LIMIT, || {
+        let output = dev.run(&create);
+        let error = String::from_utf8_lossy(&output.stderr);
+        (output.status.success() || error.contains("MM-1204")).then_some(())
+    });
     dev.wait_until_serving()
 }
 
