@@ -40,15 +40,20 @@ impl Invariant for AuthorityCallsAreLinearizable {
         let by_servers: Vec<Leaf> = log.filter(is_x509_step_by_server).collect();
         let mut numbers = Numbers::default();
         let asked = input.world.oracle.record_order.iter();
-        let compromise = asked
-            .clone()
-            .find(|one| matches!(one.order, OperatorOrder::RemoveServer(id) if is_compromised(id)));
+        // In a history, `authority rotate` may have run before any of these calls.
+        let replacement = asked.clone().find(|one| {
+            input.shape.history.is_some()
+                || matches!(one.order, OperatorOrder::RemoveServer(id) if is_compromised(id))
+        });
         let mut calls: Vec<_> = asked
             .filter_map(|asked| call(asked, &mut numbers))
             .collect();
         // The servers' taints and revocations are delayed effects of that call. Without it, they are violations.
-        if let Some(order) = compromise {
+        if let Some(order) = replacement {
             for leaf in &by_servers {
+                if !numbers.0.contains_key(leaf.subject.as_str()) {
+                    continue;
+                }
                 let op = match leaf.action.as_str() {
                     "authority.taint" => AuthorityOp::Taint(numbers.of(&leaf.subject)),
                     "authority.revoke" => AuthorityOp::Revoke(numbers.of(&leaf.subject)),

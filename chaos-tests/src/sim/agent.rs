@@ -107,8 +107,28 @@ impl ProcessInfo for SimProc {
     }
 }
 
+fn agent_config(
+    name: &str,
+    shape: &RunParameters,
+    evidence: AttestationEvidence,
+    pin: [u8; 32],
+) -> Config {
+    let domain = TrustDomain::parse(TRUST_DOMAIN).expect("a good name");
+    let servers = (1..=shape.servers)
+        .map(|n| Address::new(&format!("server-{n}"), API_PORT).expect("a good address"))
+        .collect();
+    let mut config = Config::in_dir(domain, servers, Path::new("/agent"));
+    config.evidence = evidence;
+    config.trust_domain_key = Some(pin);
+    config.broker = Some(broker::options(name));
+    config.workload.unix = UnixOptions {
+        discover_path: false,
+        hash_size_max: None,
+    };
+    config
+}
+
 /// One life of an agent.
-#[expect(clippy::too_many_lines, reason = "one start-up sequence")]
 pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -> turmoil::Result {
     world.record_process_start(&name);
     world.lock().oracle.record_machine_end(&name);
@@ -130,18 +150,7 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
         .await;
     let machine = world.machine(&name);
     let host = machine.start_process();
-    let domain = TrustDomain::parse(TRUST_DOMAIN).expect("a good name");
-    let servers = (1..=shape.servers)
-        .map(|n| Address::new(&format!("server-{n}"), API_PORT).expect("a good address"))
-        .collect();
-    let mut config = Config::in_dir(domain, servers, Path::new("/agent"));
-    config.evidence = evidence;
-    config.trust_domain_key = Some(pin);
-    config.broker = Some(broker::options(&name));
-    config.workload.unix = UnixOptions {
-        discover_path: false,
-        hash_size_max: None,
-    };
+    let config = agent_config(&name, &shape, evidence, pin);
     let attestor = UnixAttestor::new(
         Arc::clone(&host.disk),
         Arc::new(SimProc(machine.local_faults().clone())),

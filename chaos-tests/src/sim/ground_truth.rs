@@ -22,6 +22,9 @@ const SLOW_LINKS_EXTENSION: Duration = Duration::from_secs(2);
 const UNUSABLE_SERVER_EXTENSION: Duration = Duration::from_secs(3);
 /// How long an attempt may hang after its packets were dropped.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Simulated TCP does not retransmit, so a connection can stay dead towards the server while heartbeats still arrive. If there
+/// is no other server to call, the agent waits until this one's keep-alive closes it.
+const SERVER_KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// The maximum delay that an unresponsive server adds if the agent must first refresh its bundle and renew its own SVID.
 const SILENT_SERVER_EXTENSION: Duration = Duration::from_secs(10);
 /// How long an outage may last before `doctor` must report it.
@@ -218,6 +221,11 @@ impl NodeTruth {
         // A banned agent exits, but its consumers keep running.
         let is_up = std::mem::replace(&mut self.boot_count, boot_count) == boot_count
             && (world.agents.contains_key(name) || world.banned.contains(name));
+        let hang_max = if servers.len() == 1 {
+            SERVER_KEEP_ALIVE
+        } else {
+            ATTEMPT_TIMEOUT
+        };
         let mut usable_since = Vec::new();
         for (server, truth) in servers {
             if faults.drops_packets(name, server) {
@@ -228,7 +236,7 @@ impl NodeTruth {
                 let linked_since = *self.links.entry(server.clone()).or_insert(at);
                 let dropped_at = self.dropped_at.get(server);
                 let linked_since =
-                    dropped_at.map_or(linked_since, |at| linked_since.max(*at + ATTEMPT_TIMEOUT));
+                    dropped_at.map_or(linked_since, |at| linked_since.max(*at + hang_max));
                 usable_since.extend(truth.issuing_since.map(|since| since.max(linked_since)));
             } else {
                 self.links.remove(server);

@@ -216,8 +216,23 @@ fn add_key_services(shape: &RunParameters, sim: &mut turmoil::Sim<'static>, worl
     world.lock().key_services = Some(services);
 }
 
+async fn run_machine(world: SharedWorld, name: String, shape: RunParameters) -> turmoil::Result {
+    if name.starts_with("server-") {
+        Box::pin(server::run_server(world, name, shape)).await
+    } else if name == WITNESS_MACHINE {
+        Box::pin(run_witness(world)).await
+    } else if name == PARTNER_MACHINE && shape.history.is_some() {
+        Box::pin(server::run_partner_server(world)).await
+    } else if name == PARTNER_MACHINE {
+        Box::pin(run_partner(world)).await
+    } else if name.starts_with(PERSON_PREFIX) {
+        remote_operator::run_remote_operator(world, name).await
+    } else {
+        agent::run_agent(world, name, shape).await
+    }
+}
+
 impl<'p> Simulation<'p> {
-    #[expect(clippy::too_many_lines, reason = "lists every kind of machine")]
     fn new(plan: &'p SimulationPlan) -> Self {
         let instants = SimulatedInstants::begin();
         let shape = &plan.shape;
@@ -257,24 +272,8 @@ impl<'p> Simulation<'p> {
             world.lock().machines.insert(name.clone(), machine);
             let (world, shape) = (world.clone(), shape.clone());
             let own = name.clone();
-            let is_server = name.starts_with("server-");
             sim.host(name, move || {
-                let (world, name, shape) = (world.clone(), own.clone(), shape.clone());
-                async move {
-                    if is_server {
-                        Box::pin(server::run_server(world, name, shape)).await
-                    } else if name == WITNESS_MACHINE {
-                        Box::pin(run_witness(world)).await
-                    } else if name == PARTNER_MACHINE && shape.history.is_some() {
-                        Box::pin(server::run_partner_server(world)).await
-                    } else if name == PARTNER_MACHINE {
-                        Box::pin(run_partner(world)).await
-                    } else if name.starts_with(PERSON_PREFIX) {
-                        remote_operator::run_remote_operator(world, name).await
-                    } else {
-                        agent::run_agent(world, name, shape).await
-                    }
-                }
+                run_machine(world.clone(), own.clone(), shape.clone())
             });
         }
         if shape.uses_key_services() {

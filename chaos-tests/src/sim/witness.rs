@@ -16,7 +16,7 @@ use super::world::SharedWorld;
 pub const WITNESS_MACHINE: &str = "witness";
 const PORT: u16 = 7380;
 
-/// What the operators of the cluster and of the witness have sent each other.
+/// The keys that the operators of the cluster and of the witness have exchanged.
 #[derive(Debug, Default)]
 pub struct WitnessSetup {
     pub log_key: Option<String>,

@@ -29,7 +29,7 @@ use crate::sim::plan::{RunParameters, SimulationPlan};
 
 type Checked<T = ()> = Result<T, InvariantViolation>;
 
-/// What the operator and the auditor remember from one step to the next.
+/// The operator's and the auditor's records, which last from one step to the next.
 pub(super) struct Life {
     draws: SmallRng,
     /// Each machine's disk before its first start.

@@ -18,7 +18,7 @@ use crate::sim::attestor::first_entry_selectors;
 
 const AS_REGISTERED: &str = "workloads hold what is registered for them";
 /// How long the last news may take: an agent notices a lost connection within 27 s.
-const PATIENCE: Duration = Duration::from_secs(40);
+const PATIENCE: Duration = Duration::from_secs(70);
 
 impl Simulation<'_> {
     /// Checks that all registrations, deletions and bans made during outages have propagated.

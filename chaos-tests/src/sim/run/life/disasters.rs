@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mintmark_state::State;
+use mintmark_state::{ISSUANCE_CLOCK_SKEW_MAX, State};
 use rand::Rng as _;
 
 use super::Checked;
@@ -102,15 +102,28 @@ impl Simulation<'_> {
         machine.write_file("/cluster.age", backup);
         machine.write_file("/backup.key", BACKUP_KEY.to_secret_text().as_str());
         machine.write_file(AUDIT_COPY, copy);
-        let audit = if uses_archive { BUCKET_URL } else { AUDIT_COPY };
         let files = format!("/cluster.age --key-file /backup.key --config {CONFIG_PATH}");
-        self.run_after_dry_run(
-            &name,
-            &format!("mintmark backup restore {files} --pin {pin} --audit {audit}"),
-        )?;
+        let restore = format!("mintmark backup restore {files} --pin {pin} --audit");
+        let audit = if uses_archive && !self.lacks_needed_object(&name, &restore)? {
+            BUCKET_URL
+        } else {
+            AUDIT_COPY
+        };
+        self.run_after_dry_run(&name, &format!("{restore} {audit}"))?;
         self.reboot(&name);
         self.resume_in_new_epoch()?;
         self.create_backup()
+    }
+
+    /// Returns true if the restore asks for another copy of the log, because it needs an object that the archive has lost.
+    fn lacks_needed_object(&mut self, machine: &str, restore: &str) -> Checked<bool> {
+        if self.world.lock().oracle.lost_bundles.is_empty() {
+            return Ok(false);
+        }
+        let error = self
+            .run_command(machine, &format!("{restore} {BUCKET_URL} --dry-run"))?
+            .error;
+        Ok(error.is_some_and(|error| error.contains("is missing from the audit archive")))
     }
 
     /// Runs a command that starts an epoch.
@@ -133,6 +146,8 @@ impl Simulation<'_> {
 
     /// The operator learns of it only from `doctor`.
     pub(super) fn revert_disks(&mut self) -> Checked {
+        // An SVID from the first seconds of an epoch could also be one that the restore lost.
+        self.run_for(ISSUANCE_CLOCK_SKEW_MAX)?;
         let servers = server_names(&self.plan.shape);
         let snapshots: Vec<_> = servers
             .iter()
@@ -164,27 +179,29 @@ impl Simulation<'_> {
             self.world.lock().oracle.expired_early.extend(ids);
         }
         let before = self.scheduled_backups();
-        for skew in [error_ms, 0] {
-            for name in server_names(&self.plan.shape) {
-                self.world.machine(&name).clock().set_skew(skew);
-                self.reboot(&name);
-            }
-            self.run_for(Duration::from_secs(15))?;
+        self.reboot_servers_with_skew(error_ms)?;
+        let written = self.scheduled_backups().into_keys();
+        self.life
+            .backups
+            .misdated
+            .extend(written.filter(|one| !before.contains_key(one)));
+        let misdated = &self.life.backups.misdated;
+        let newest_good = before.into_keys().rfind(|one| !misdated.contains(one));
+        self.reboot_servers_with_skew(0)?;
+        let mut left = self.scheduled_backups().into_keys();
+        let newest_left = left.rfind(|one| !self.life.backups.misdated.contains(one));
+        if newest_left < newest_good {
+            return Err(self.violation(KEEPS_BACKUPS, format!("{newest_good:?} was deleted")));
         }
-        let left = self.scheduled_backups();
-        let misdated = &mut self.life.backups.misdated;
-        misdated.extend(
-            left.keys()
-                .filter(|one| !before.contains_key(*one))
-                .cloned(),
-        );
-        let newest_good = before.keys().rfind(|one| !misdated.contains(*one));
-        match newest_good.filter(|one| !left.contains_key(*one)) {
-            Some(lost) => {
-                Err(self.violation(KEEPS_BACKUPS, format!("{} was deleted", lost.display())))
-            }
-            None => Ok(()),
+        Ok(())
+    }
+
+    fn reboot_servers_with_skew(&mut self, skew_ms: i64) -> Checked {
+        for name in server_names(&self.plan.shape) {
+            self.world.machine(&name).clock().set_skew(skew_ms);
+            self.reboot(&name);
         }
+        self.run_for(Duration::from_secs(15))
     }
 
     pub(super) fn lose_object(&mut self) -> Checked {

@@ -1,4 +1,4 @@
-//! What an operator can do to a machine: stop, start and wipe it, and type commands.
+//! Stops, starts and wipes machines, and runs an operator's commands on them.
 
 use std::time::Duration;
 

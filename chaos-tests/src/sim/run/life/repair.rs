@@ -91,7 +91,7 @@ impl Simulation<'_> {
             // These end by themselves, when SVIDs or the stolen intermediate expire.
             "compromise" => !one.what.contains("through its upstream root"),
             "tainted" => !one.fix.starts_with("wait: the cluster withdraws it"),
-            // Nobody can know yet that these nodes have left.
+            // The cluster cannot know yet that these nodes have left.
             "agents" | "rotation" => !is_node_missed || one.severity == Severity::Critical,
             _ => true,
         });
