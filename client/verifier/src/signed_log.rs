@@ -43,7 +43,7 @@ pub(crate) struct SignedLog<'a> {
     pub dropped_tiles: Range<u64>,
     /// The boundary in the latest `audit.drop` event, once a gap has required it.
     pub verified_boundary: Option<u64>,
-    /// What a server reports about its log. Empty for other sources.
+    /// A server's description of its log. Empty for other sources.
     pub info: LogInfo,
     /// Reads skip these events if they are unreadable, and add them to `skipped_tiles`.
     pub accepted_losses: Vec<LostEvents>,

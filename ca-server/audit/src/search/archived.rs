@@ -88,7 +88,7 @@ pub(super) struct IndexLookup<'a> {
     pub damaged: &'a Mutex<BTreeSet<IndexObject>>,
 }
 
-/// What the index knows about a range, by bundle number.
+/// The index data for a range, by bundle number.
 #[derive(Debug, Default)]
 pub(super) struct IndexedBundles {
     pub without_match: BTreeSet<u64>,

@@ -16,7 +16,7 @@ const DELAY_MAX: Duration = Duration::from_hours(1);
 /// Allowed difference between the clocks of servers that share a directory.
 const SKEW_MAX: Duration = Duration::from_mins(1);
 
-/// What the server recorded about a backup, which it cannot decrypt. All zero for files of release 0.5 and earlier.
+/// The server's record of a backup, which it cannot decrypt. All zero for files of release 0.5 and earlier.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub bytes: u64,
