@@ -50,8 +50,10 @@ impl Invariant for ActivationWasAcknowledged {
     fn after_step(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         for (_, view) in input.servers.changed() {
             for authority in &view.authorities {
-                let is_active = authority.state() == AuthorityState::Active;
-                if !is_active || !self.active.insert(authority.id.clone()) {
+                // A joining server passes through earlier states, in which former authorities are still active.
+                let is_new =
+                    authority.activated_at_ms != 0 && self.active.insert(authority.id.clone());
+                if !is_new || authority.state() != AuthorityState::Active {
                     continue;
                 }
                 // The state at activation determines which agents count. This view is a few
