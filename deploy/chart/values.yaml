@@ -123,9 +123,21 @@ agentEnv: []
 serverVolumes: []
 serverVolumeMounts: []
 
-# Additional pod `spec` fields: affinity, nodeSelector, tolerations, priorityClassName and imagePullSecrets.
+# Additional pod `spec` fields: affinity, nodeSelector, tolerations, priorityClassName and imagePullSecrets. The priority classes
+# default to system-cluster-critical for servers and system-node-critical for agents, and "" disables them. The test pod inherits
+# the agents' fields. See docs/helm.md.
 serverPodSpec: {}
 agentPodSpec: {}
+
+# Creates a ResourceQuota for those critical priority classes. Some clusters, such as GKE, reject the pods without one.
+priorityQuota: true
+
+# Additional labels and annotations for all of the chart's pods.
+podLabels: {}
+podAnnotations: {}
+
+# Number or percentage of agents that may be unavailable during a rollout, including those of offline nodes. Default: 1.
+agentMaxUnavailable: ""
 
 # Name of a Secret with the `tls.crt` and `tls.key` of an upstream CA that signs the cluster's authorities. The chain in `tls.crt`
 # must end with the root, and the key must be an ECDSA key in PKCS#8 format.

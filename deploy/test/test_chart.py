@@ -77,7 +77,8 @@ class Chart(unittest.TestCase):
         wrong = {"trustDomain": "Example.org", "image": "", "servers.count": "0", "servers.size": "3", "servers.kekSecret": "A b", "trustDomainKey": "x",
                  "csiDriver": "a/b", "kubeletDir": "var", "serverPodSpec.hostPID": "true", "backupRecipients[0]": "x",
                  "externalServers[0]": "https://ca:8081", "externalServersUser": "ca", "podIdentityPrefix": "east/",
-                 "serverEnv[0].name": "POD_NAME", "agentEnv[0].value": "x", "auditArchive.url": "file:///tmp", "auditArchive.region": "eu-west-1"}
+                 "serverEnv[0].name": "POD_NAME", "agentEnv[0].value": "x", "auditArchive.url": "file:///tmp", "auditArchive.region": "eu-west-1",
+                 "agentMaxUnavailable": "0", "podLabels.team": "1"}
         for name, value in wrong.items():
             with self.subTest(name), self.assertRaisesRegex(AssertionError, re.split(r"[.[]", name)[0]):
                 helm("template", "m", CHART, *MORE, "--set", f"{name}={value}")
@@ -226,7 +227,8 @@ class Chart(unittest.TestCase):
 
     def test_an_upgrade_that_reuses_values_needs_none_of_the_newer_ones(self):
         # With --reuse-values, Helm ignores the defaults of the new chart.
-        newer = ("confirmPodIdentities", "serverVolumes", "serverVolumeMounts", "auditArchive",
+        newer = ("priorityQuota", "podLabels", "podAnnotations", "agentMaxUnavailable",
+                 "confirmPodIdentities", "serverVolumes", "serverVolumeMounts", "auditArchive",
                  "externalServers", "externalServersUser", "podIdentityPrefix", "agentConfig", "istio", "istioDnsNames", "kubeconfigsSecret", "allowExec", "loadBalancer")
         values = [*PRODUCTION, "--api-versions", "spire.spiffe.io/v1alpha1/ClusterSPIFFEID"]
         with Site() as site:

@@ -6,14 +6,18 @@ metadata:
   namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
+  {{- with .Values.agentMaxUnavailable }}
+  # No surge: two agents cannot share a node's data directory and sockets.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: {{ toJson . }}}}
+  {{- end }}
   selector:
     matchLabels: {{- include "mintmark.labels" . | nindent 6 }}
       app.kubernetes.io/component: agent
   template:
     metadata:
-      labels: {{- include "mintmark.labels" . | nindent 8 }}
-        app.kubernetes.io/component: agent
+      labels: {{- include "mintmark.podLabels" (list . "agent") | nindent 8 }}
       annotations:
+        {{- with omit (.Values.podAnnotations | default dict) "configuration" "csi-driver" }}{{ toYaml . | nindent 8 }}{{ end }}
         # A configuration change triggers a rolling restart of the agents.
         configuration: {{ include "mintmark.agentConfig" . | sha256sum }}
         {{- with .Values.csiDriver }}
@@ -23,8 +27,7 @@ spec:
     spec:
       serviceAccountName: {{ include "mintmark.agent" . }}
       enableServiceLinks: false
-      # Tolerate all taints, unless the values override this.
-      {{- merge (dict) (.Values.agentPodSpec | default dict) (dict "tolerations" (list (dict "operator" "Exists"))) | toYaml | nindent 6 }}
+      {{- include "mintmark.agentPodSpec" . | nindent 6 }}
       # The agent must see the processes of all pods on its node to attest them.
       hostPID: true
       {{- with .Values.selinuxImage }}
@@ -33,6 +36,7 @@ spec:
         - name: label
           image: {{ . | quote }}
           command: [sh, -c, 'mkdir -p "$0" && chcon -t container_file_t -l s0 "$0"', /run/mintmark/agent/public]
+          resources: {{- $.Values.agentResources | default dict | toYaml | nindent 12 }}
           securityContext:
             runAsUser: 0
             allowPrivilegeEscalation: false

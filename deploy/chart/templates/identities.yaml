@@ -34,11 +34,14 @@ kind: Pod
 metadata:
   name: {{ .Release.Name }}-check
   namespace: {{ quote $.Release.Namespace }}
-  labels: {{- include "mintmark.labels" . | nindent 4 }}
+  labels: {{- include "mintmark.podLabels" (list . "check") | nindent 4 }}
   annotations:
     helm.sh/hook: {{ if not .Values.externalServers }}post-install,{{ end }}test
     helm.sh/hook-delete-policy: before-hook-creation
+    linkerd.io/inject: disabled
+    {{- with omit (.Values.podAnnotations | default dict) "linkerd.io/inject" }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
+  {{- include "mintmark.checkPodSpec" . | nindent 2 }}
   restartPolicy: OnFailure
   automountServiceAccountToken: false
   enableServiceLinks: false
@@ -48,6 +51,8 @@ spec:
       image: {{ .Values.image | quote }}
       args: [x509, fetch]
       env: [{name: SPIFFE_ENDPOINT_SOCKET, value: "unix:///spiffe/api.sock"}]
+      # A namespace with a CPU or memory quota rejects containers without these.
+      resources: {{- .Values.agentResources | default dict | toYaml | nindent 8 }}
       volumeMounts: [{name: spiffe, mountPath: /spiffe, readOnly: true}]
       securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
   volumes:

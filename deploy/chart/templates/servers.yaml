@@ -80,13 +80,12 @@ spec:
       app.kubernetes.io/component: server
   template:
     metadata:
-      labels: {{- include "mintmark.labels" . | nindent 8 }}
-        app.kubernetes.io/component: server
-        {{- with .Values.servers.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      labels: {{- include "mintmark.podLabels" (list . "server") | nindent 8 }}
       # A configuration change triggers a rolling restart. The second server's file is hashed for all servers, because it contains
       # every setting and does not depend on the server count.
       annotations:
         config: {{ include "mintmark.serverConfig" (list . 1) | sha256sum }}
+        {{- with omit (.Values.podAnnotations | default dict) "config" }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       serviceAccountName: {{ include "mintmark.server" . }}
       enableServiceLinks: false
@@ -105,9 +104,7 @@ spec:
       # On scale-down, a server keeps running until the others have removed it from the cluster.
       terminationGracePeriodSeconds: 90
       {{- end }}
-      {{- with .Values.serverPodSpec }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
+      {{- include "mintmark.serverPodSpec" . | nindent 6 }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532

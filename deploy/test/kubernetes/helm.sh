@@ -10,6 +10,7 @@ PATH=$tools/kubernetes-server-1.34.3/bin:$PATH
 # Release 0.4.
 git archive 8236f01 deploy | tar -x -C "$folder"
 old_chart=$folder/deploy/chart
+git archive --prefix=0.5/ bd58217 deploy | tar -x -C "$folder"
 
 . deploy/test/podman.sh
 . deploy/test/images.sh
@@ -70,6 +71,27 @@ fails_with confirmPodIdentities "$helm" -n mintmark upgrade ca "$chart" --reset-
 "$helm" -n mintmark upgrade ca "$chart" --reset-then-reuse-values --set confirmPodIdentities=true | grep 'enables the default pod identity'
 "$helm" -n mintmark test ca >/dev/null
 has_identity
+reset_cluster
+
+echo "== An upgrade from 0.5 succeeds on a full, tainted node, in a namespace with a memory quota"
+pause=(kubectl -n default run tenant --image localhost/pause:test --override-type strategic --overrides)
+fails_with 'insufficient quota' "${pause[@]}" '{"spec": {"priorityClassName": "system-node-critical"}}'
+helm install ca "$folder/0.5/deploy/chart" "${release[@]}" --create-namespace \
+  --set 'serverPodSpec.tolerations[0].key=dedicated' >/dev/null
+allocatable=$(kubectl get node node -o jsonpath='{.status.allocatable.memory}')
+# The server requests 256Mi, and the agent 64Mi.
+free=$(($(numfmt --from=auto "$allocatable") - 320 * 2 ** 20))
+"${pause[@]}" '{"spec": {"containers": [{"name": "tenant", "resources": {"requests": {"memory": "'$free'"}}}]}}'
+kubectl -n default wait pod/tenant --for=condition=Ready --timeout=5m
+kubectl taint node node dedicated:NoSchedule
+kubectl -n mintmark create quota memory --hard=requests.memory=1Gi
+# A pending pod would only sometimes win the race for the old agent's memory. A larger request always needs preemption.
+helm -n mintmark upgrade ca "$chart" --reuse-values --set agentResources.requests.memory=65Mi >/dev/null
+for daemon in daemonset/ca-agent statefulset/ca-server; do kubectl -n mintmark rollout status "$daemon" --timeout=5m; done
+answers fails_with NotFound kubectl -n default get pod tenant
+helm -n mintmark test ca >/dev/null
+has_identity
+kubectl taint node node dedicated-
 reset_cluster
 
 echo "== Rendered manifests"

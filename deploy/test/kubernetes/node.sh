@@ -51,9 +51,22 @@ rules:
     verbs: [create, update]
     resources: [{group: certificates.k8s.io, resources: [podcertificaterequests, podcertificaterequests/status]}]
 END
+# As on GKE, critical pods need a quota in their namespace.
+cat >"$folder/admission.yaml" <<'END'
+apiVersion: apiserver.config.k8s.io/v1
+kind: AdmissionConfiguration
+plugins:
+  - name: ResourceQuota
+    configuration:
+      apiVersion: apiserver.config.k8s.io/v1
+      kind: ResourceQuotaConfiguration
+      limitedResources:
+        - resource: pods
+          matchScopes: [{scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}]
+END
 start etcd --data-dir "$folder/etcd" --unsafe-no-fsync
 start kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=10.99.0.1 --secure-port=443 \
-  --service-cluster-ip-range=10.98.0.0/24 \
+  --service-cluster-ip-range=10.98.0.0/24 --admission-control-config-file="$folder/admission.yaml" \
   --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --allow-privileged \
   --client-ca-file="$folder/ca.crt" --tls-cert-file="$folder/serving.crt" --tls-private-key-file="$folder/serving.key" \
   --service-account-issuer=https://10.99.0.1 --service-account-key-file="$folder/accounts.key" \
