@@ -146,7 +146,9 @@ fn a_development_cluster_and_a_tainted_authority_are_found_and_mended() {
     wait::wait_until("another authority signs", PATIENCE, || {
         (found("authorities")["severity"] == "ok").then_some(())
     });
-    let tainted = found("tainted");
+    let tainted = wait::wait_until("its SVIDs have been replaced", PATIENCE, || {
+        Some(found("tainted")).filter(|one| !text(&one["fix"]).starts_with("wait"))
+    });
     assert_eq!(tainted["severity"], "warning", "{tainted}");
     follows(&tainted);
     assert_eq!(found("tainted")["severity"], "ok");
