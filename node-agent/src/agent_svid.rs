@@ -264,8 +264,8 @@ impl AgentSvidManager {
                         identity = Some(fresh);
                         continue;
                     }
-                    // Expiry is not a failure: resume immediately instead of renewing.
-                    Some(Err(AttemptFailure::SvidExpired)) => continue,
+                    // Expiry or revocation is not a failure: resume immediately instead of renewing.
+                    Some(Err(AttemptFailure::SvidInvalid)) => continue,
                     Some(Err(failure)) => {
                         // Keep an earlier refusal after a timeout. It is cleared only by a successful attempt.
                         if let Some(reason) = failure.refusal_reason() {
@@ -443,6 +443,7 @@ impl AgentSvidManager {
     ) -> Option<Result<StoredIdentity, AttemptFailure>> {
         tracing::debug!(?step, "the agent's SVID");
         let lapsed = lapsed(step, identity, self.host.clock.now());
+        let revoked = self.wait_for_revocation(identity.filter(|_| step == IdentityStep::Renew));
         let doing = async {
             // A configured bundle with only ML-DSA roots verifies the servers, but not a classical SVID of this agent.
             if self.trust.is_usable(self.host.clock.now())
@@ -479,8 +480,35 @@ impl AgentSvidManager {
             biased;
             // If a response arrives just as the SVID expires, prefer the response.
             done = doing => Some(done),
-            () = lapsed => Some(Err(AttemptFailure::SvidExpired)),
+            () = lapsed => Some(Err(AttemptFailure::SvidInvalid)),
+            () = revoked => Some(Err(AttemptFailure::SvidInvalid)),
             () = stop.cancelled() => None,
+        }
+    }
+
+    /// Ends when a new bundle no longer verifies this SVID. Only a hung server would then keep its renewal waiting, while
+    /// the others reject the agent's connections.
+    fn wait_for_revocation<'a>(
+        &self,
+        own: Option<&'a StoredIdentity>,
+    ) -> impl Future<Output = ()> + use<'a> {
+        let (trust, clock) = (self.trust.clone(), Arc::clone(&self.host.clock));
+        let mut changes = trust.watch_bundle_changes();
+        async move {
+            while let Some(own) = own
+                && changes.changed().await.is_ok()
+            {
+                if verify::own_svid_authority_id(
+                    &own.chain,
+                    &trust.current_authorities(),
+                    clock.now(),
+                )
+                .is_none()
+                {
+                    return;
+                }
+            }
+            std::future::pending::<()>().await;
         }
     }
 

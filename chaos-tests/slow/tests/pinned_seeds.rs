@@ -9,6 +9,10 @@ use std::thread;
 
 use chaos_tests::real_processes::binary::simulator_binary;
 
+/// Seed 160: the authority of an agent's SVID was revoked while its renewal waited for a hung server. The other servers
+/// rejected that SVID, so the agent got no updates. A revocation now ends the renewal (`node_agent::agent_svid`).
+const A_HUNG_RENEWAL_DELAYED_A_REVOCATION: u64 = 160;
+
 /// Seed 101: server 2 had not yet applied an entry that server 1 had acknowledged, and rejected an
 /// update to it as not found. A server now confirms with the quorum before it reports this
 /// (`ca_server_api::services::entry`).
@@ -169,6 +173,7 @@ fn simulate(seed: u64, options: &[&str]) -> String {
 #[test]
 fn pinned_seeds_hold_every_property() {
     let seeds = Mutex::new(vec![
+        A_HUNG_RENEWAL_DELAYED_A_REVOCATION,
         A_REJECTED_HANDSHAKE_HID_A_REVOCATION,
         A_REMOVED_SERVER_CALLED_THE_UPSTREAM,
         ACKNOWLEDGED_ENTRY_WAS_DENIED,

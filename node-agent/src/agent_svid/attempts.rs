@@ -97,8 +97,8 @@ pub(super) enum AttemptFailure {
     KeyMismatch(String),
     /// The evidence cannot be obtained or confirmed now. An existing SVID can be renewed without it.
     EvidenceUnconfirmed(String),
-    /// The SVID expired before it was renewed, so the agent must resume.
-    SvidExpired,
+    /// The SVID expired or was revoked before it was renewed, so the agent must resume.
+    SvidInvalid,
     /// Servers currently reject the agent. It keeps serving from its cache.
     Refused(RefusalReason),
     /// Operator action is required.
@@ -129,7 +129,7 @@ impl AttemptFailure {
             | Self::EvidenceUnconfirmed(reason) => Ok(reason),
             Self::Refused(refused) => Ok(refused.to_string()),
             Self::Overloaded(_) => Ok("the server is overloaded (MM-1311)".to_owned()),
-            Self::SvidExpired => Ok("it expired".to_owned()),
+            Self::SvidInvalid => Ok("it is no longer valid".to_owned()),
             Self::Fatal(error) => Err(error),
         }
     }
