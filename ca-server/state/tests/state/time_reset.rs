@@ -239,4 +239,9 @@ fn readers_of_the_log_learn_of_the_reset_and_of_every_restore() {
     let periods = Vec::from_iter(gaps.iter().map(|gap| gap.since_ms..gap.until_ms));
     assert_eq!(periods, [0..reset.to_ms, reset.to_ms..cluster.now]);
     assert_eq!(gaps[0].vkey, vkey);
+
+    // Skipping the number of an unknown epoch also loses that epoch's own gap.
+    cluster.accept(local_actor(), Body::BeginEpoch(next_epoch(&cluster.state)));
+    let gaps = cluster.state.restore_gaps();
+    assert_eq!((gaps.len(), gaps[1].since_ms), (2, 0));
 }

@@ -121,6 +121,9 @@ impl State {
                     .unwrap_or_default(),
                 ..restore_gap(since_ms, now_ms)
             });
+        } else if let Some(latest) = restores.last_mut() {
+            // The epoch that had this number may have confirmed a revert that preceded the backup.
+            latest.since_ms = 0;
         }
         self.storage.record.restores = restores;
     }
