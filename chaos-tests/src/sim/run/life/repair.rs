@@ -184,6 +184,10 @@ impl Simulation<'_> {
     }
 
     fn follow_agent_errors(&mut self) -> Checked {
+        // The advice applies only if the error persists.
+        if !self.world.lock().agent_errors.is_empty() {
+            self.run_for(Duration::from_secs(2))?;
+        }
         let errors = self.world.lock().agent_errors.clone();
         for (node, error) in errors {
             let Some(command) = error
