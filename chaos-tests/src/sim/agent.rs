@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_runtime::Host;
 use mintmark_runtime::accounts::UserAccount;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::network::Address;
@@ -27,6 +28,7 @@ use tokio::time::timeout;
 use super::attestor::ServiceAttestor;
 use super::consumers::{RETRY_DELAY, broker};
 use super::local_faults::{AttestorFault, SharedLocalFaults};
+use super::machine::SimMachine;
 use super::machine_certificate::{self, CERTIFIED_NODE};
 use super::plan::RunParameters;
 use super::server::{API_PORT, TRUST_DOMAIN};
@@ -128,6 +130,16 @@ fn agent_config(
     config
 }
 
+fn attestors(machine: &SimMachine, host: &Host, options: UnixOptions) -> WorkloadAttestors {
+    let attestor = UnixAttestor::new(
+        Arc::clone(&host.disk),
+        Arc::new(SimProc(machine.local_faults().clone())),
+        options,
+    );
+    let services = ServiceAttestor(machine.local_faults().clone());
+    WorkloadAttestors::new(vec![Box::new(attestor), Box::new(services)])
+}
+
 /// One life of an agent.
 pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -> turmoil::Result {
     world.record_process_start(&name);
@@ -151,13 +163,7 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
     let machine = world.machine(&name);
     let host = machine.start_process();
     let config = agent_config(&name, &shape, evidence, pin);
-    let attestor = UnixAttestor::new(
-        Arc::clone(&host.disk),
-        Arc::new(SimProc(machine.local_faults().clone())),
-        config.workload.unix,
-    );
-    let services = ServiceAttestor(machine.local_faults().clone());
-    let workloads = WorkloadAttestors::new(vec![Box::new(attestor), Box::new(services)]);
+    let workloads = attestors(&machine, &host, config.workload.unix);
     let socket = config.socket_path.clone();
     world.trace_event(&name, "starts");
     let at = world.time.elapsed();
