@@ -290,6 +290,7 @@ async fn a_future_dated_backup_gets_the_denials_after_the_time_was_reset() {
 #[tokio::test]
 async fn a_future_dated_backup_gets_the_denials_of_a_log_that_forked_before_it() {
     let mut restored = TestCluster::with_governance();
+    restored.join(&format!("{AGENTS}early"), &[]);
     ban(&mut restored, "early");
     let mut backup = restored.clone();
     backup.sleep(HOUR);
