@@ -139,7 +139,12 @@ pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
         PluginCommand::Entry(command) => command::entry::run(command, &context(None)).await,
         PluginCommand::Doctor(args) => check(&args, &installation, &context(None)).await,
     };
-    let next = "check that the pod is running, and that you are allowed to use `kubectl exec` in its namespace";
+    let next = if installation.server.is_pending {
+        let command = installation.server.diagnostic_command();
+        format!("the server has not started: see `{command}`")
+    } else {
+        "check that the pod is running, and that you are allowed to use `kubectl exec` in its namespace".to_owned()
+    };
     done.map(|()| 0).map_err(|failure| match failure.code() {
         "MM-3021" => failure.with_next_step(next),
         _ => failure,
@@ -183,27 +188,67 @@ async fn check(
     findings.extend(
         found
             .into_iter()
+            .map(|finding| advise_on_quorum(finding, installation))
             .map(|finding| advise_for_chart(finding, server)),
     );
     report_findings(findings, args.fail_on, context)
 }
 
 fn not_ready(pod: &DaemonPod) -> Finding {
-    let DaemonPod {
-        kind,
-        namespace,
-        name,
-        node,
-        ..
-    } = pod;
+    let (kind, node) = (pod.kind.name(), &pod.node);
+    let what = if node.is_empty() {
+        format!("the {kind} is not scheduled on a node")
+    } else if pod.is_pending {
+        format!("the {kind} on node {node} has not started")
+    } else {
+        format!("the {kind} on node {node} is not ready")
+    };
     Finding {
         id: "pods",
-        about: name.clone(),
+        about: pod.name.clone(),
         severity: Severity::Warning,
-        what: format!("the {} on node {node} is not ready", kind.name()),
+        what,
         why: "",
-        fix: format!("kubectl -n {namespace} logs {name}"),
+        fix: pod.diagnostic_command(),
     }
+}
+
+/// Replaces the advice to start servers if the quorum is lost and they have no pods, as after a reinstallation with a
+/// lower `servers.count`.
+fn advise_on_quorum(finding: Finding, installation: &ClusterInstallation) -> Finding {
+    if finding.id != "quorum" || finding.severity != Severity::Critical {
+        return finding;
+    }
+    let DaemonPod {
+        namespace, name, ..
+    } = &installation.server;
+    let stopped = finding
+        .fix
+        .strip_prefix("start ")
+        .and_then(|rest| rest.split_once(':'));
+    let (Some((stopped, _)), Some((stateful_set, _))) = (stopped, name.rsplit_once('-')) else {
+        return finding;
+    };
+    let highest_ordinal = stopped
+        .split(" and ")
+        .filter(|member| installation.pods.iter().all(|pod| pod.name != *member))
+        .filter_map(|member| {
+            member
+                .strip_prefix(stateful_set)?
+                .strip_prefix('-')?
+                .parse::<u16>()
+                .ok()
+        })
+        .max();
+    let Some(ordinal) = highest_ordinal else {
+        return finding;
+    };
+    let count = u32::from(ordinal) + 1;
+    let fix = format!(
+        "set servers.count={count} in the Helm chart values. If it is not lower than that, see \
+         `kubectl -n {namespace} describe statefulset {stateful_set}`"
+    );
+    Finding { fix, ..finding }
 }
 
 /// Adapts a finding's advice to a Helm installation. Server commands are rewritten to run from this machine, which
@@ -245,16 +290,59 @@ mod tests {
         assert!(!is("mintmark") && !is("/kubectl-mintmark/mintmark") && !is_plugin(None));
     }
 
-    #[test]
-    fn advice_for_a_server_becomes_a_command_in_its_pod() {
-        let server = DaemonPod {
+    fn server_pod() -> DaemonPod {
+        DaemonPod {
             kind: DaemonKind::Server,
             namespace: "mintmark".to_owned(),
             name: "ca-server-0".to_owned(),
             node: "node".to_owned(),
+            is_pending: false,
             is_ready: true,
             csi_driver: None,
+        }
+    }
+
+    #[test]
+    fn a_pending_pod_is_diagnosed_by_its_events() {
+        let mut pod = server_pod();
+        assert_eq!(not_ready(&pod).fix, "kubectl -n mintmark logs ca-server-0");
+        pod.is_pending = true;
+        assert_eq!(
+            not_ready(&pod).fix,
+            "kubectl -n mintmark describe pod ca-server-0"
+        );
+        pod.node.clear();
+        assert_eq!(
+            not_ready(&pod).what,
+            "the server is not scheduled on a node"
+        );
+    }
+
+    #[test]
+    fn members_without_pods_need_a_higher_server_count() {
+        let installation = ClusterInstallation {
+            pods: vec![server_pod()],
+            server: server_pod(),
         };
+        let advise = |fix: &str| {
+            let finding = Finding {
+                id: "quorum",
+                severity: Severity::Critical,
+                fix: fix.to_owned(),
+                ..not_ready(&server_pod())
+            };
+            advise_on_quorum(finding, &installation).fix
+        };
+        let fix = advise("start ca-server-2 and ca-server-1: systemctl");
+        assert!(fix.starts_with("set servers.count=3 "), "{fix}");
+        for unchanged in ["start ca-server-0: systemctl", "start vm-1: systemctl"] {
+            assert_eq!(advise(unchanged), unchanged);
+        }
+    }
+
+    #[test]
+    fn advice_for_a_server_becomes_a_command_in_its_pod() {
+        let server = server_pod();
         let fix = |fix: &str| {
             let finding = Finding {
                 fix: fix.to_owned(),

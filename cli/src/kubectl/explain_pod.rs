@@ -203,11 +203,9 @@ fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) ->
         return Some(format!("no agent is running on the pod's node {node}"));
     };
     if !agent.is_ready {
-        let DaemonPod {
-            namespace, name, ..
-        } = agent;
+        let command = agent.diagnostic_command();
         return Some(format!(
-            "the agent on the pod's node is not ready: see `kubectl -n {namespace} logs {name}`"
+            "the agent on the pod's node is not ready: see `{command}`"
         ));
     }
     let has_socket = |volume: &&Volume| gives_socket(volume, agent.csi_driver.as_deref());
@@ -242,6 +240,7 @@ mod tests {
             namespace: "mintmark".to_owned(),
             name: "ca-agent-x".to_owned(),
             node: "node".to_owned(),
+            is_pending: false,
             is_ready: true,
             csi_driver: Some("csi.spiffe.io".to_owned()),
         }

@@ -30,7 +30,9 @@ pub struct DaemonPod {
     pub kind: DaemonKind,
     pub namespace: String,
     pub name: String,
+    /// Empty until the pod is scheduled.
     pub node: String,
+    pub is_pending: bool,
     pub is_ready: bool,
     /// The CSI driver name, if this is an agent that provides a CSI driver.
     pub csi_driver: Option<String>,
@@ -45,12 +47,23 @@ impl DaemonPod {
         };
         Some(Self {
             kind,
+            is_pending: pod.status.phase == "Pending",
             is_ready: pod.is_ready(),
             csi_driver: pod.metadata.annotations.csi_driver.map(String::from),
             namespace: pod.metadata.namespace,
             name: pod.metadata.name,
             node: pod.spec.node_name,
         })
+    }
+
+    /// Returns the command that shows why the pod is not ready. A pending pod has events, but no log.
+    pub fn diagnostic_command(&self) -> String {
+        let verb = if self.is_pending {
+            "describe pod"
+        } else {
+            "logs"
+        };
+        format!("kubectl -n {} {verb} {}", self.namespace, self.name)
     }
 }
 
