@@ -11,14 +11,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::Json;
+use axum::routing::post;
 use ca_server::config::RawConfig;
 use ca_server::{RunningServer, Server};
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_k8s::testing::FakeKubernetesApi;
+use mintmark_k8s::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_proto::spire::agent::DeleteAgentRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::bundle::GetBundleRequest;
@@ -27,15 +27,16 @@ use mintmark_runtime::Host;
 use mintmark_runtime::config::{ConfigFormat, parse};
 use mintmark_runtime::disk::MODE_PUBLIC;
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
-use node_agent::Agent;
 use node_agent::attestation::{k8s_psat::PsatSettings, registry::AttestationMethod};
 use node_agent::config::AttestationEvidence;
+use node_agent::{Agent, RunningAgent};
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 /// Far beyond what anything here takes, so that a hang is a failure.
 const PATIENCE: Duration = Duration::from_secs(60);
 const AGENT: &str = "spiffe://example.org/spire/agent/k8s_psat/prod/n-1";
+const NODE: &str = "/api/v1/nodes/worker-1";
 
 async fn review(Json(asked): Json<Value>) -> Json<Value> {
     assert_eq!(asked["spec"]["token"], "pod-token");
@@ -48,20 +49,51 @@ async fn review(Json(asked): Json<Value>) -> Json<Value> {
     Json(json!({"status": {"authenticated": true, "user": user, "audiences": audiences}}))
 }
 
-fn cluster() -> Router {
-    let pod = json!({"metadata": {"uid": "p-1"}, "spec": {"nodeName": "worker-1"}});
-    let node = json!({"metadata": {"uid": "n-1"}});
-    let reviews = "/apis/authentication.k8s.io/v1/tokenreviews";
-    Router::new()
-        .route(reviews, post(review))
-        .route(
-            "/api/v1/namespaces/spire/pods/agent-x",
-            get(move || async move { Json(pod) }),
-        )
-        .route(
-            "/api/v1/nodes/worker-1",
-            get(move || async move { Json(node) }),
-        )
+fn register_node(objects: &FakeKubernetesObjects, uid: &str) {
+    objects.put(NODE, json!({"metadata": {"uid": uid}}));
+}
+
+fn start_pod(objects: &FakeKubernetesObjects, name: &str, uid: &str) {
+    let pod = json!({"metadata": {"uid": uid}, "spec": {"nodeName": "worker-1"}});
+    objects.put(&format!("/api/v1/namespaces/spire/pods/{name}"), pod);
+}
+
+fn cluster() -> FakeKubernetesObjects {
+    let objects = FakeKubernetesObjects::default();
+    register_node(&objects, "n-1");
+    objects.put("/api/v1/namespaces/spire", json!({"metadata": {}}));
+    start_pod(&objects, "agent-x", "p-1");
+    let template = "spiffe://example.org/{{ .PodMeta.Name }}";
+    let resource = json!({"spec": {"spiffeIDTemplate": template}});
+    objects.put(
+        "/apis/spire.spiffe.io/v1alpha1/clusterspiffeids/all",
+        resource,
+    );
+    objects
+}
+
+/// A running pod keeps its SVID throughout, and a new pod gets one.
+async fn register_node_again(objects: &FakeKubernetesObjects, agent: &RunningAgent) {
+    let mut states = agent.watch_state();
+    states
+        .wait_for(|state| state.svids.len() == 1)
+        .await
+        .unwrap();
+    objects.delete(NODE);
+    register_node(objects, "n-2");
+    let moved = states.wait_for(|state| {
+        assert_eq!(state.svids.len(), 1, "the pod lost its SVID");
+        state
+            .entries
+            .iter()
+            .all(|one| one.entry.parent_id.path().ends_with("/n-2"))
+    });
+    moved.await.unwrap();
+    start_pod(objects, "web", "p-2");
+    states
+        .wait_for(|state| state.svids.len() == 2)
+        .await
+        .unwrap();
 }
 
 async fn server(folder: &Path, kubeconfig: &Path) -> RunningServer {
@@ -69,6 +101,7 @@ async fn server(folder: &Path, kubeconfig: &Path) -> RunningServer {
     let text = format!(
         "trust_domain = \"example.org\"\ndata_dir = \"{folder}/data\"\nlisten.api = \"127.0.0.1:0\"\n\
          listen.peer = \"127.0.0.1:0\"\nlisten.admin_socket = \"{folder}/admin.sock\"\n\
+         [kubernetes]\ncluster = \"prod\"\nkubeconfig = {kubeconfig:?}\nentries = {{}}\n\
          [attestation.k8s_psat.clusters.prod]\nservice_accounts = [\"spire:agent\"]\nkubeconfig = {kubeconfig:?}\n"
     );
     let raw: RawConfig = parse(&text, ConfigFormat::Toml, Path::new("server.toml")).unwrap();
@@ -85,11 +118,15 @@ fn admin(server: &RunningServer) -> Channel {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_joins_with_the_token_of_its_pod_and_comes_back_after_an_eviction() {
+async fn an_agent_joins_with_the_token_of_its_pod_and_comes_back_after_a_new_uid_and_an_eviction() {
     let folder = tempfile::tempdir().unwrap();
     let (host, path) = (Host::os(), |name: &str| folder.path().join(name));
     let api_folder = path("kubernetes").display().to_string();
-    let api = FakeKubernetesApi::start(&host, "127.0.0.1:0", &api_folder, cluster()).await;
+    let objects = cluster();
+    let router = objects
+        .router()
+        .route("/apis/authentication.k8s.io/v1/tokenreviews", post(review));
+    let api = FakeKubernetesApi::start(&host, "127.0.0.1:0", &api_folder, router).await;
     let server = server(folder.path(), &api.config("token: server")).await;
 
     let mut client = BundleClient::new(admin(&server));
@@ -111,8 +148,10 @@ async fn an_agent_joins_with_the_token_of_its_pod_and_comes_back_after_an_evicti
     let mut agent = Agent::start(host.clone(), config).await.unwrap();
     let ready = tokio::time::timeout(PATIENCE, agent.wait_until_ready()).await;
     ready.expect("the agent is ready").unwrap();
+    assert_eq!(agent.agent_id().unwrap().as_str(), AGENT);
+    let back = tokio::time::timeout(PATIENCE, register_node_again(&objects, &agent)).await;
+    back.expect("the node's pods have SVIDs");
     let id = agent.agent_id().unwrap();
-    assert_eq!(id.as_str(), AGENT);
 
     let consensus = server.consensus().clone();
     let mut applied = consensus.watch_position();

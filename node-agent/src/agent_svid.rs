@@ -214,6 +214,7 @@ impl AgentSvidManager {
         mut identity: Option<StoredIdentity>,
         stop: CancellationToken,
     ) -> Result<(), FatalAgentError> {
+        self.renew_if_in_pod(identity.as_mut());
         let mut attempts = AttemptHistory::new();
         let mut states = self.cache.watch();
         let mut trust = self.trust.watch_bundle_changes();
@@ -282,9 +283,10 @@ impl AgentSvidManager {
                 },
             };
             let wait = self.bounded(wait, identity.as_ref());
-            let wait = match kept {
-                true => wait,
-                false => wait.min(SAVE_RETRY_DELAY),
+            let wait = if kept {
+                wait
+            } else {
+                wait.min(SAVE_RETRY_DELAY)
             };
             tokio::select! {
                 () = sleep_until_renewal(&*self.host.clock, wait) => {}

@@ -46,8 +46,6 @@ const MEASUREMENT_SAMPLES: usize = 4;
 
 pub struct ConnectionTask {
     pub connector: Connector,
-    /// Publishes the version of an SVID that servers reject.
-    pub superseded_svid_version: watch::Sender<u64>,
     /// The reason why servers are rejecting the agent. Cleared as soon as any server accepts it.
     pub server_refusal: CurrentServerRefusal,
     /// Woken when a healthy server was reached.
@@ -192,9 +190,7 @@ impl<'a> Driver<'a> {
             .stream()
             .is_some_and(|(at, health)| *at != server && health == StreamHealth::Fresh);
         if is_svid_rejected(&status) && !has_other_stream {
-            // Notify once per version, so that the replacement's backoff applies.
-            let (rejected, version) = (&self.task.superseded_svid_version, self.svid_version);
-            rejected.send_if_modified(|last| std::mem::replace(last, version) != version);
+            self.updates.request_new_svid(self.svid_version);
         }
         self.errors.insert(server, (failure, status));
     }

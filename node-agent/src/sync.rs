@@ -9,7 +9,10 @@ use mintmark_identity::{tls::SvidSource as _, trust_domain::TrustDomain};
 use mintmark_proto::mintmark::agent::v1 as pb;
 use mintmark_runtime::{Host, network::Address};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until},
+};
 use tonic::{Code, Status, transport::Channel};
 
 use self::open_stream::OpenStream;
@@ -34,6 +37,9 @@ mod heartbeats;
 mod open_stream;
 mod progress;
 
+/// How long updates wait for a replaced node to attest. Withdrawals must still arrive within 5 s.
+const HANDOVER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
+
 /// The state that all update streams share.
 #[derive(Debug)]
 pub struct UpdateStream {
@@ -50,6 +56,8 @@ pub struct UpdateStream {
     /// The authorities used to verify servers.
     pub trust: ServerTrust,
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
+    /// Publishes the version of an SVID that the servers want replaced.
+    pub superseded_svid_version: watch::Sender<u64>,
     pub next_stream: Mutex<NextStream>,
     pub node_reporter: NodeReporter,
     pub metrics: Arc<Metrics>,
@@ -66,6 +74,8 @@ pub struct NextStream {
     needs_complete_update: bool,
     /// Such an update is expensive, so it is requested at most once for each SVID of the agent.
     complete_update_svid_version: u64,
+    /// While the node is reported as replaced, the time until which updates wait for the agent's new ID.
+    handover_deadline: Option<Instant>,
 }
 
 pub enum StreamEnd {
@@ -180,6 +190,29 @@ impl UpdateStream {
         let authority =
             verify::own_svid_authority_id(&chain, &self.trust.current_authorities(), now);
         authority.is_none_or(|id| state.tainted_authorities.contains_key(&id))
+    }
+
+    /// Notifies once per version, so that the replacement's backoff applies.
+    pub fn request_new_svid(&self, version: u64) {
+        self.superseded_svid_version
+            .send_if_modified(|last| std::mem::replace(last, version) != version);
+    }
+
+    /// The entries of a replaced Kubernetes node move to its new agent ID, which this stream reports as their removal.
+    /// The agent therefore attests first. That closes the stream, and the next one delivers the same entries.
+    async fn wait_for_handover(&self, node: &pb::Node) {
+        if !node.replaced {
+            self.next_stream.lock().handover_deadline = None;
+            return;
+        }
+        tracing::info!("this Kubernetes node has registered again with a new UID; attesting again");
+        self.request_new_svid(self.servers.svid_version());
+        let deadline = *self
+            .next_stream
+            .lock()
+            .handover_deadline
+            .get_or_insert(Instant::now() + HANDOVER_TIMEOUT);
+        sleep_until(deadline).await;
     }
 
     pub fn deny(&self, denial: AgentDenial) {

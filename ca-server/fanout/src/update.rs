@@ -301,6 +301,9 @@ impl AgentSyncState {
         let node = Some(wire::Node {
             names: names.map(ToString::to_string).collect(),
             namesakes: namesakes.map(ToString::to_string).collect(),
+            replaced: state
+                .agent_record(agent)
+                .is_some_and(|one| one.node_replaced),
         });
         if self.node == node {
             return None;

@@ -207,8 +207,11 @@ impl PodCertificateSigner {
             Ok(signed) => signed,
             Err(IssueError::NoPodEntry) => {
                 let consensus = &self.consensus;
-                let banned =
-                    consensus.read(|state| state.banned_agent_of_node(&pod.agent_id).cloned());
+                let banned = consensus.read(|state| {
+                    state
+                        .banned_agent_of_node(&pod.agent_id, &pod.node_selectors)
+                        .cloned()
+                });
                 // Creating an entry would not help.
                 if let Some(agent) = banned {
                     return Err(PodCertificateError::AgentBanned(agent.to_string()));

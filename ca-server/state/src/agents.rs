@@ -12,6 +12,7 @@ pub(crate) mod downtime;
 pub(crate) mod evictions;
 pub(crate) mod instances;
 pub(crate) mod join_tokens;
+mod kubernetes_nodes;
 mod lost_agents;
 pub(crate) mod machines;
 pub(crate) mod node_limit;
@@ -391,6 +392,7 @@ impl State {
             // The agent may have lost everything it previously served.
             acknowledged_bundle_sequence: 0,
             delivered_bundle_sequence: 0,
+            node_replaced: false,
             ..old
         };
         self.log_agent_change(&agent, Some(&selectors));
@@ -529,9 +531,14 @@ impl State {
         let mut selectors = node.selectors.iter();
         let selector = selectors.find(|one| self.is_machine_selector(one));
         let instance = instance_name(&node.record.instance).map(str::to_owned);
+        let mut shown = vec![selector.map(ToString::to_string).or(instance)?];
+        shown.extend(
+            self.node_name_selector(&node.selectors)
+                .map(ToString::to_string),
+        );
         Some(Attestation {
             method: node.record.attestation_type.clone(),
-            shown: vec![selector.map(ToString::to_string).or(instance)?],
+            shown,
             ..Attestation::default()
         })
     }

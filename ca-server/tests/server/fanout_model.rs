@@ -76,6 +76,7 @@ impl Cache {
                 .map(ToString::to_string)
                 .collect(),
             namesakes: namesakes.into_iter().take(NAMESAKES_MAX).collect(),
+            replaced: false,
         };
         cache
     }

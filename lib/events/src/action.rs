@@ -7,8 +7,8 @@ use crate::detection::pattern::matches_pattern;
 
 /// All audit event actions, except for continuations and denied API methods.
 const ACTIONS: &str = "\
-    agent.adopt agent.attest agent.ban agent.evict agent.expire agent.replace-key agent.resume agent.unban approvals.change \
-    audit.archive audit.drop audit.lost audit.release \
+    agent.adopt agent.attest agent.ban agent.evict agent.expire agent.replace-key agent.replace-node agent.resume agent.unban \
+    approvals.change audit.archive audit.drop audit.lost audit.release \
     authenticator.add authenticator.withdraw authority.activate authority.adopt authority.append authority.import \
     authority.prepare authority.prove authority.publish authority.request authority.retire authority.revoke \
     authority.supersede authority.taint backup.create bundle.acknowledge checkpoint.cosign checkpoint.sign \

@@ -109,6 +109,7 @@ pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
         | Body::PrepareAuthority(_)
         | Body::ProveAuthority(_)
         | Body::PruneAgents(_)
+        | Body::ReplaceKubernetesNode(_)
         | Body::PruneExpired(_)
         | Body::PublishAuthority(_)
         | Body::PutOperator(_)

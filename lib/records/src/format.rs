@@ -93,6 +93,8 @@ pub const FORMAT_ARCHIVE_RETENTION: u32 = 9;
 pub const FORMAT_LARGE_RESTORES: u32 = 9;
 /// First format in which the records of departed nodes expire.
 pub const FORMAT_AGENT_EXPIRY: u32 = 9;
+/// Agents and bans follow a Kubernetes node that registers again under its name.
+pub const FORMAT_REJOINED_NODES: u32 = 9;
 /// First format in which the audit event of every server token differs from that of a node's token.
 pub const FORMAT_SERVER_TOKEN_EVENTS: u32 = 9;
 /// First format in which a replaced trust-domain key signs its own revocation, and in which a compromise voids join

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use tonic::{Code, Status};
 
-use mintmark_identity::key_manager::KeyAlgorithm;
+use mintmark_identity::{key_manager::KeyAlgorithm, node_attestors::AttestorKind};
 use mintmark_proto::key_binding::is_binding_method;
 use mintmark_runtime::grpc::status::describe_with_causes;
 
@@ -33,6 +33,14 @@ impl AgentSvidManager {
     pub(super) fn can_reattest(&self) -> bool {
         let attestor = self.attestor.as_ref();
         attestor.is_some_and(|attestor| attestor.can_reattest())
+    }
+
+    /// The stored identity outlives the agent's pod and the node's registration, so a starting pod attests again.
+    pub(super) fn renew_if_in_pod(&self, identity: Option<&mut StoredIdentity>) {
+        let method = self.attestor.as_ref().map(|attestor| attestor.method());
+        if let Some(own) = identity.filter(|_| method == Some(AttestorKind::K8sPsat.name())) {
+            own.renew_at = self.host.clock.now();
+        }
     }
 
     /// Re-attests for the next SVID, falling back to renewal if the evidence cannot be confirmed now.

@@ -1,6 +1,6 @@
-//! Schedules early replacement of the agent's SVID when servers have seen a newer one.
+//! Schedules early replacement of the agent's SVID when servers have seen a newer one, or its node has been replaced.
 //!
-//! This happens when two servers each issue an SVID and the agent receives the earlier SVID. Backoff is applied to
+//! The former happens when two servers each issue an SVID and the agent receives the earlier. Backoff is applied to
 //! repeated replacements, so that two nodes sharing an identity do not supersede each other in a tight loop.
 
 use mintmark_identity::clock::Timestamp;

@@ -135,6 +135,7 @@ impl AgentContext {
                 saved_bundle_sequence: opened.trust.watch_saved_bundle_sequence(),
                 trust: opened.trust.clone(),
                 pinned_trust_domain_key: opened.pinned_trust_domain_key.clone(),
+                superseded_svid_version: watch::Sender::new(0),
                 next_stream: Default::default(),
                 node_reporter: self.local_api.node_reporter.clone(),
                 metrics: Arc::clone(&self.metrics),
@@ -170,10 +171,9 @@ impl AgentContext {
         let shown = self.present_stored_svid(own_svid.as_ref());
         self.servers.set_svid_version(shown);
         let rotation_waker = LoopWaker::new();
-        let (superseded_svid_version, heard_superseded) = watch::channel(0);
+        let superseded = jobs.connector.updates.superseded_svid_version.subscribe();
         let connections = ConnectionTask {
             connector: jobs.connector,
-            superseded_svid_version,
             server_refusal: self.server_refusal.clone(),
             rotation_waker: rotation_waker.clone(),
             connected: self.connected.clone(),
@@ -197,7 +197,7 @@ impl AgentContext {
             pinned_trust_domain_key: pinning.clone(),
             cache: self.cache.clone(),
             last_svid_version: shown,
-            superseded_svid_watch: SupersededSvidWatch::new(heard_superseded),
+            superseded_svid_watch: SupersededSvidWatch::new(superseded),
             recertified_serial: None,
             shed_attempts: 0,
             post_quantum: PostQuantumSwitch::new(config, &trust),

@@ -125,7 +125,7 @@ impl<'a> OpenStream<'a> {
     pub async fn follow_until_health_changes(&mut self) -> Result<(), StreamEnd> {
         let health = self.health();
         if !std::mem::replace(&mut self.is_followed, true) {
-            self.start_following()?;
+            self.start_following().await?;
         }
         let outgoing = self.outgoing.clone();
         while self.health() == health {
@@ -141,7 +141,7 @@ impl<'a> OpenStream<'a> {
                 }
                 message = next_message(&mut self.incoming) => {
                     let message = message.map_err(|status| self.ended(status))?;
-                    self.receive(message)?;
+                    self.receive(message).await?;
                 }
                 Ok(()) = self.saved_cache_position.changed() => {}
                 Ok(()) = self.saved_bundle_sequence.changed() => {}
@@ -151,16 +151,17 @@ impl<'a> OpenStream<'a> {
         Ok(())
     }
 
-    fn start_following(&mut self) -> Result<(), StreamEnd> {
+    async fn start_following(&mut self) -> Result<(), StreamEnd> {
         // The first update is relative to a position that the previous stream may have passed since.
         if self.resumed_from.is_some() && self.resumed_from != self.updates.cache.current().position
         {
             return Err(StreamEnd::Reopen);
         }
         tracing::info!(server = %self.server, "receiving updates");
-        self.first
-            .take()
-            .map_or(Ok(()), |first| self.receive(first))
+        match self.first.take() {
+            Some(first) => self.receive(first).await,
+            None => Ok(()),
+        }
     }
 
     fn ended(&self, status: Status) -> StreamEnd {
@@ -175,7 +176,7 @@ impl<'a> OpenStream<'a> {
         }
     }
 
-    fn receive(&mut self, message: pb::ServerMessage) -> Result<(), StreamEnd> {
+    async fn receive(&mut self, message: pb::ServerMessage) -> Result<(), StreamEnd> {
         self.is_silent = false;
         if let Some(heartbeats) = &mut self.heartbeats {
             heartbeats.record_message();
@@ -185,7 +186,10 @@ impl<'a> OpenStream<'a> {
             .answer_heartbeat(&message, &mut self.reported, &self.outgoing);
         match message.body {
             Some(Body::Update(update)) => {
-                self.updates.apply(update, self.resumed_from.is_some())?
+                if let Some(node) = &update.node {
+                    self.updates.wait_for_handover(node).await;
+                }
+                self.updates.apply(update, self.resumed_from.is_some())?;
             }
             Some(Body::Stale(stale)) => {
                 tracing::warn!(server = %self.server, seconds = stale.seconds, "the server is out of date");

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mintmark_identity::{clock::Clock, entry::EntryId};
+use mintmark_proto::mintmark::agent::v1 as pb;
 use node_agent::{
     RunError, RunningAgent,
     attestation::{k8s_psat::PsatSettings, registry::AttestationMethod},
@@ -90,6 +91,37 @@ async fn it_comes_back_after_an_eviction_an_expiry_and_the_loss_of_its_data() {
     std::fs::remove_dir_all(&bed.config.keys_dir).unwrap();
     serves(&bed.start().await).await;
     assert_eq!(bed.world.with(|inner| inner.attested), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_pod_attests_again_although_its_svid_is_fresh() {
+    let bed = pod().await;
+    bed.start().await.stop().await;
+    let agent = bed.start().await;
+    wait_world(&bed.world, |inner| inner.attested == 2).await;
+    serves(&agent).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replaced_node_that_cannot_attest_still_applies_withdrawals_in_time() {
+    for code in ["MM-1220", "MM-1327"] {
+        let bed = pod().await;
+        let agent = bed.start().await;
+        serves(&agent).await;
+        bed.world.with(|inner| inner.doubts = Some(code));
+        let started = tokio::time::Instant::now();
+        let node = Some(pb::Node {
+            replaced: true,
+            ..Default::default()
+        });
+        bed.world.push(pb::Update {
+            node,
+            ..Default::default()
+        });
+        bed.world.remove_entry("a");
+        wait_state(&agent, |state| state.svids.is_empty()).await;
+        assert!(started.elapsed() < Duration::from_secs(5), "{code}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -300,6 +300,9 @@ pub struct Node {
     /// other agents that joined with one of these names
     #[prost(string, repeated, tag = "2")]
     pub namesakes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// the Kubernetes node has a new UID, so the agent must attest again
+    #[prost(bool, tag = "3")]
+    pub replaced: bool,
 }
 /// The period over which agents spread the renewal of SVIDs signed by a tainted authority. It is 0 when it is this
 /// agent's turn to renew them.

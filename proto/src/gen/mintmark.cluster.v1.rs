@@ -62,6 +62,9 @@ pub struct LostDenial {
     /// of a banned agent, from a log of format 7
     #[prost(string, tag = "202")]
     pub certificate_selector: ::prost::alloc::string::String,
+    /// of a banned agent, from a log of format 9
+    #[prost(string, tag = "279")]
+    pub node_name_selector: ::prost::alloc::string::String,
     /// in responses
     #[prost(enumeration = "Remedy", tag = "203")]
     pub remedy: i32,

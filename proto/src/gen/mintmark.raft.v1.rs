@@ -389,7 +389,7 @@ pub struct Command {
     pub term: u64,
     #[prost(
         oneof = "command::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 46, 50, 51, 52, 53, 54, 55, 56, 70, 71, 72, 73, 74, 60, 61, 80, 81, 82, 83, 84, 85, 100, 101, 102, 103, 104, 105, 106, 107, 160, 161, 162, 163, 164, 165, 120, 121, 122, 123, 124, 130, 131, 132, 133, 134, 180, 181, 182, 183, 200, 210, 230, 240, 241, 242, 243, 244, 250, 260, 261, 270, 271, 280, 281, 310, 311"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 46, 50, 51, 52, 53, 54, 55, 56, 70, 71, 72, 73, 74, 60, 61, 80, 81, 82, 83, 84, 85, 100, 101, 102, 103, 104, 105, 106, 107, 160, 161, 162, 163, 164, 165, 120, 121, 122, 123, 124, 130, 131, 132, 133, 134, 180, 181, 182, 183, 200, 210, 230, 240, 241, 242, 243, 244, 250, 260, 261, 270, 271, 279, 280, 281, 310, 311"
     )]
     pub body: ::core::option::Option<command::Body>,
 }
@@ -604,6 +604,9 @@ pub mod command {
         ConnectKubernetesCluster(super::ConnectKubernetesCluster),
         #[prost(message, tag = "271")]
         DeleteKubernetesCluster(super::DeleteKubernetesCluster),
+        /// since format 9
+        #[prost(message, tag = "279")]
+        ReplaceKubernetesNode(super::ReplaceKubernetesNode),
         /// since format 8, as is the next field
         #[prost(message, tag = "280")]
         RecordAuditArchive(super::RecordAuditArchive),
@@ -749,6 +752,16 @@ pub struct DeleteKubernetesCluster {
 pub struct ReadmitInstance {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
+}
+/// The node with this name now has this UID. The agents that attested with another one must attest again.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceKubernetesNode {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub uid: ::prost::alloc::string::String,
 }
 /// Replays instance records that were lost in a restore: that the instance has joined, and any ban of its agent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1411,6 +1424,9 @@ pub struct LostBan {
     /// KIND:VALUE of the certificate that it attested with; empty: none, or unknown
     #[prost(string, tag = "2")]
     pub certificate_selector: ::prost::alloc::string::String,
+    /// the same for the name of its Kubernetes node; since format 9
+    #[prost(string, tag = "3")]
+    pub node_name_selector: ::prost::alloc::string::String,
 }
 /// Suspends issuance because an agent presented a valid SVID that this state has no record of, which indicates a
 /// rollback. Issuance resumes when an operator starts a new epoch.

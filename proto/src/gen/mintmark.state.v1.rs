@@ -246,6 +246,11 @@ pub struct AttestedNode {
     /// since format 3
     #[prost(bytes = "vec", tag = "18")]
     pub configured_pin: ::prost::alloc::vec::Vec<u8>,
+    /// The agent's Kubernetes node has registered again since this attestation, with another UID.
+    ///
+    /// since format 9
+    #[prost(bool, tag = "19")]
+    pub node_replaced: bool,
     /// The host name that the agent reports, for information only.
     ///
     /// since format 5

@@ -57,6 +57,8 @@ pub struct LostDenial {
     pub change: Option<Change>,
     /// For a ban, the agent's certificate selector, node UID selector or instance name, if recorded in the log.
     pub certificate_selector: String,
+    /// For a ban, the selector with the name of the agent's Kubernetes node, if recorded in the log.
+    pub node_name_selector: String,
     /// The action that the restore took instead of an exact replay. Used in reports.
     pub remedy: Remedy,
 }
@@ -114,6 +116,7 @@ impl From<LostDenial> for wire::LostDenial {
             entry: denial.entry,
             change: denial.change,
             certificate_selector: denial.certificate_selector,
+            node_name_selector: denial.node_name_selector,
             remedy: denial.remedy.into(),
         }
     }
@@ -131,6 +134,7 @@ impl From<wire::LostDenial> for LostDenial {
             entry: denial.entry,
             change: denial.change,
             certificate_selector: denial.certificate_selector,
+            node_name_selector: denial.node_name_selector,
         }
     }
 }
@@ -316,8 +320,8 @@ impl From<&CommandResult> for ReplayOutcome {
 pub struct PendingDenials {
     /// Agents whose old SVIDs must not readmit them.
     evicted_agents: Vec<String>,
-    /// Bans that cannot be expressed with `BanAgent`. Maps each agent ID to its certificate selector, if any.
-    bans: BTreeMap<String, String>,
+    /// Bans that cannot be expressed with `BanAgent`, by agent ID.
+    bans: BTreeMap<String, LostBan>,
     /// Authorities that must not be in the bundle.
     authorities: Vec<String>,
     entries: Vec<String>,
@@ -408,7 +412,14 @@ impl PendingDenials {
         };
         let is_known = state.agent_record(&agent).is_some();
         if state.format_version() >= FORMAT_GUARDS && (!is_known || !certificate.is_empty()) {
-            self.bans.insert(agent_id, certificate.to_owned());
+            let node_name = denial.node_name_selector.parse().ok();
+            let node_name = node_name.filter(|one| state.is_node_name_selector(one));
+            let ban = LostBan {
+                agent_id: agent_id.clone(),
+                certificate_selector: certificate.to_owned(),
+                node_name_selector: node_name.map(|one| one.to_string()).unwrap_or_default(),
+            };
+            self.bans.insert(agent_id, ban);
             return DenialReplayStep::Deferred;
         }
         if is_known {
@@ -439,14 +450,10 @@ impl PendingDenials {
     /// Adds the deferred denials to the command that starts the new epoch, so that they take effect with it.
     #[must_use]
     pub fn add_to(&self, epoch: BeginEpoch) -> BeginEpoch {
-        let bans = self.bans.iter().map(|(agent, certificate)| LostBan {
-            agent_id: agent.clone(),
-            certificate_selector: certificate.clone(),
-        });
         BeginEpoch {
             denied_agents: self.evicted_agents.clone(),
             revoked_authorities: self.authorities.clone(),
-            bans: bans.collect(),
+            bans: self.bans.values().cloned().collect(),
             ..epoch
         }
     }

@@ -476,9 +476,7 @@ fn event(line: Line, at: Timestamp) -> Option<LostDenial> {
             "kubernetes.connect",
         ]
         .contains(&line.action.as_str());
-    let shown = line
-        .attestation
-        .and_then(|one| one.shown.into_iter().next());
+    let mut shown = line.attestation.into_iter().flat_map(|one| one.shown);
     Some(LostDenial {
         subject: entry
             .as_ref()
@@ -489,7 +487,8 @@ fn event(line: Line, at: Timestamp) -> Option<LostDenial> {
         federation: line.federation.map(Into::into),
         entry: entry.map(Into::into),
         change: line.change.filter(|_| reads_change).map(Into::into),
-        certificate_selector: shown.unwrap_or_default(),
+        certificate_selector: shown.next().unwrap_or_default(),
+        node_name_selector: shown.next().unwrap_or_default(),
         remedy: Remedy::Unspecified,
     })
 }

@@ -184,9 +184,11 @@ impl State {
         self.nodes.departures.departed.count()
     }
 
-    /// Returns the agents that a rotation waits for, in ID order: those that have not departed, and hold an SVID.
+    /// Returns the agents that a rotation waits for, in ID order: those that hold an SVID, and whose node has neither
+    /// departed nor been replaced.
     pub fn agents_to_wait_for(&self, now: Timestamp) -> impl Iterator<Item = &AttestedNode> {
         self.agent_records()
-            .filter(move |node| !node.banned && node.svid_not_after_ms > now.unix_millis())
+            .filter(|node| !node.banned && !node.node_replaced)
+            .filter(move |node| node.svid_not_after_ms > now.unix_millis())
     }
 }

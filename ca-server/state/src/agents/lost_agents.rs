@@ -23,7 +23,7 @@ impl State {
         &mut self,
         context: &mut ApplyContext<'_>,
         agent: &SpiffeId,
-        machine: Option<Selector>,
+        [machine, node_name]: [Option<Selector>; 2],
     ) -> Decision<CommandResult> {
         let known = self.nodes.get(agent).cloned();
         let mut node = known.unwrap_or_else(|| unknown_agent(agent, context.now));
@@ -39,6 +39,9 @@ impl State {
                 .any(|one| self.is_machine_selector(one));
             if !has_machine || is_certificate_selector(&machine) {
                 node.selectors.insert(machine);
+            }
+            if self.node_name_selector(&node.selectors).is_none() {
+                node.selectors.extend(node_name);
             }
             node.record.selectors = selectors_to_state(&node.selectors);
         }

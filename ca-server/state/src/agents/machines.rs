@@ -4,6 +4,8 @@
 //! - Only verified evidence links two agents. Host names and a Kubernetes node's provider ID are the node's own claims.
 //! - Every agent that a ban covers has its own banned record and audit event. The ban ends when all are evicted.
 
+use std::collections::BTreeMap;
+
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::x509pop::is_certificate_selector;
@@ -99,26 +101,51 @@ impl AttestedAgents {
 
 impl State {
     /// Returns the agents that have the same machine or [`pod_identity_prefix`] as this one, which needs no record.
+    /// They include the agents that its Kubernetes node had before it registered again.
     pub fn agents_of_same_machine(
         &self,
         agent: &SpiffeId,
     ) -> impl Iterator<Item = (&SpiffeId, &AttestedNode)> + use<'_> {
-        self.nodes.of_machine(match self.nodes.get(agent) {
-            Some(node) => machine_name(agent, &node.record.instance, &node.selectors),
-            None => machine_name(agent, "", &Selectors::new()),
-        })
+        let (instance, selectors) = match self.nodes.get(agent) {
+            Some(node) => (node.record.instance.as_str(), &node.selectors),
+            None => ("", &Selectors::new()),
+        };
+        let earlier = self
+            .agents_with_same_node_name(agent, selectors)
+            .filter(|(_, record)| record.node_replaced);
+        let current = self
+            .nodes
+            .of_machine(machine_name(agent, instance, selectors));
+        current
+            .chain(earlier)
+            .collect::<BTreeMap<_, _>>()
+            .into_iter()
+    }
+
+    /// Returns a banned agent of an earlier Kubernetes node with the same name, unless this node has already attested.
+    fn banned_predecessor(&self, agent: &SpiffeId, selectors: &Selectors) -> Option<&SpiffeId> {
+        let (banned, _) = self
+            .agents_with_same_node_name(agent, selectors)
+            .find(|(_, record)| record.banned)?;
+        let mut attested = self.nodes.of_machine(machine_name(agent, "", selectors));
+        attested.next().is_none().then_some(banned)
     }
 
     /// Returns the banned agent of a Kubernetes node. With `use_pod_uid`, its ID differs from the node's.
     #[must_use]
-    pub fn banned_agent_of_node<'a>(&'a self, node: &'a SpiffeId) -> Option<&'a SpiffeId> {
+    pub fn banned_agent_of_node<'a>(
+        &'a self,
+        node: &'a SpiffeId,
+        selectors: &Selectors,
+    ) -> Option<&'a SpiffeId> {
         if self.agent_record(node).is_some_and(|record| record.banned) {
             return Some(node);
         }
-        let (agent, _) = self
-            .agents_of_same_machine(node)
-            .find(|(_, record)| record.banned)?;
-        (self.format_version() >= FORMAT_MACHINE_BANS).then_some(agent)
+        let mut agents = self.nodes.of_machine(machine_name(node, "", selectors));
+        match agents.find(|(_, record)| record.banned) {
+            Some((agent, _)) => (self.format_version() >= FORMAT_MACHINE_BANS).then_some(agent),
+            None => self.banned_predecessor(node, selectors),
+        }
     }
 
     /// Returns the ID to record an attestation under. A Pod Identity agent that has proved possession of its key keeps
@@ -150,7 +177,11 @@ impl State {
         if is_pod && is_attested {
             return Ok(());
         }
-        let name = machine_name(&agent, &body.instance, &node_selectors(body)?);
+        let selectors = node_selectors(body)?;
+        if let Some(banned) = self.banned_predecessor(&agent, &selectors) {
+            return Err(CommandRefusal::agent_banned(banned));
+        }
+        let name = machine_name(&agent, &body.instance, &selectors);
         match self
             .nodes
             .of_machine(name)

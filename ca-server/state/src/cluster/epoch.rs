@@ -253,8 +253,8 @@ impl State {
         if self.format_version() >= FORMAT_GUARDS {
             self.record_lost_denials(context, body);
         }
-        for (agent, certificate) in bans {
-            self.restore_ban(context, &agent, certificate)?;
+        for (agent, selectors) in bans {
+            self.restore_ban(context, &agent, selectors)?;
         }
         context.emit(Event::Initialized);
         Ok(CommandResult::default())
@@ -292,7 +292,10 @@ impl State {
         }
     }
 
-    fn check_lost_bans(&self, bans: &[LostBan]) -> Decision<Vec<(SpiffeId, Option<Selector>)>> {
+    fn check_lost_bans(
+        &self,
+        bans: &[LostBan],
+    ) -> Decision<Vec<(SpiffeId, [Option<Selector>; 2])>> {
         if !bans.is_empty() {
             self.check_format(FORMAT_GUARDS)?;
         }
@@ -309,7 +312,12 @@ impl State {
                     "a ban has a selector that is not a certificate's",
                 ));
             }
-            Ok((self.parse_agent_id(&ban.agent_id)?, certificate))
+            let node_name = ban.node_name_selector.parse::<Selector>().ok();
+            let node_name = node_name.filter(|one| self.is_node_name_selector(one));
+            Ok((
+                self.parse_agent_id(&ban.agent_id)?,
+                [certificate, node_name],
+            ))
         };
         bans.iter().map(parse).collect()
     }

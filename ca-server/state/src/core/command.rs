@@ -255,7 +255,7 @@ commands! {
     OpenIncident, ChangeIncident,
     IssueBatch,
     CreateJoinToken, RevokeJoinToken,
-    ReadmitInstance, RestoreInstance, PruneAgents,
+    ReadmitInstance, RestoreInstance, PruneAgents, ReplaceKubernetesNode,
     CreateTpmEnrolments, DeleteTpmEnrolment,
     MigrateKek,
     ConnectKubernetesCluster, DeleteKubernetesCluster,

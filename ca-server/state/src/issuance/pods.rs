@@ -167,7 +167,7 @@ impl State {
         entry: &RegistrationEntry,
         now: Timestamp,
     ) -> bool {
-        if self.banned_agent_of_node(agent).is_some() {
+        if self.banned_agent_of_node(agent, selectors).is_some() {
             return false;
         }
         let Some(attested) = self.nodes.get(agent) else {

@@ -2,7 +2,9 @@
 
 use mintmark_identity::x509pop::certificate_selector;
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_proto::mintmark::raft::v1::{AttestNode, BanAgent, EvictAgent, RaiseFormat, Refusal};
+use mintmark_proto::mintmark::raft::v1::{
+    AttestNode, BanAgent, EvictAgent, RaiseFormat, Refusal, ReplaceKubernetesNode,
+};
 use mintmark_proto::mintmark::state::v1::{AttestedNode, Snapshot};
 use mintmark_state::testing::*;
 use mintmark_state::{
@@ -220,6 +222,64 @@ fn the_ban_of_an_agent_pod_stops_the_pod_certificates_of_its_node() {
             .entry_for_pod(&pod, cluster.timestamp())
             .is_none()
     );
+}
+
+fn kubernetes_node(cluster: &str, name: &str, uid: &str) -> AttestNode {
+    let name = format!("k8s_psat:agent_node_name:{name}");
+    let path = format!("k8s_psat/{cluster}/{uid}");
+    node(
+        &path,
+        "",
+        &[&name, &format!("k8s_psat:agent_node_uid:{uid}")],
+    )
+}
+
+#[test]
+fn a_ban_stays_when_its_kubernetes_node_registers_again() {
+    let mut cluster = TestCluster::with_governance();
+    let [first, second] = ["n1", "n2"].map(|uid| kubernetes_node("east", "worker", uid));
+    let path = "/spire/agent/k8s_psat/east/n2";
+    cluster.create(entry("web", path, "/web", &["k8s:ns:shop"]));
+    let pod = ScheduledPod {
+        selectors: ["k8s:ns:shop".parse().unwrap()].into(),
+        agent_id: test_spiffe_id(path),
+        node_selectors: ["k8s_psat:agent_node_name:worker".parse().unwrap()].into(),
+    };
+    let has_entry = |cluster: &TestCluster| {
+        cluster
+            .state
+            .entry_for_pod(&pod, cluster.timestamp())
+            .is_some()
+    };
+    join(&mut cluster, &first);
+    ban(&mut cluster, &first);
+    assert_eq!(attest(&mut cluster, &second), Refusal::Banned);
+    assert!(!has_entry(&cluster));
+    join(&mut cluster, &kubernetes_node("east", "other", "n3"));
+    join(&mut cluster, &kubernetes_node("west", "worker", "n4"));
+    evict(&mut cluster, &first);
+    assert!(has_entry(&cluster));
+    join(&mut cluster, &second);
+}
+
+#[test]
+fn a_ban_reaches_the_earlier_agents_of_a_kubernetes_node_but_not_an_attested_successor() {
+    let mut cluster = TestCluster::with_governance();
+    let [first, second] = ["n1", "n2"].map(|uid| kubernetes_node("east", "worker", uid));
+    join(&mut cluster, &first);
+    join(&mut cluster, &second);
+    let node = ReplaceKubernetesNode {
+        cluster: "east".into(),
+        name: "worker".into(),
+        uid: "n2".into(),
+    };
+    cluster.accept(server_actor(1), Body::ReplaceKubernetesNode(node));
+    let mut other = cluster.clone();
+    ban(&mut other, &second);
+    assert_eq!(banned_count(&other), 2);
+    ban(&mut cluster, &first);
+    assert_eq!(banned_count(&cluster), 1);
+    join(&mut cluster, &second);
 }
 
 #[test]

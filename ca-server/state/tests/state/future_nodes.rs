@@ -357,6 +357,7 @@ fn a_ban_from_a_restore_keeps_the_earlier_certificate_and_shows_what_lifting_it_
         epoch.bans.push(LostBan {
             agent_id,
             certificate_selector,
+            node_name_selector: String::new(),
         });
     }
     cluster.accept(local_actor(), Body::BeginEpoch(epoch));

@@ -79,7 +79,8 @@ fn method_limit(method: AttestorKind) -> Option<&'static str> {
     Some(match method {
         AttestorKind::JoinToken => return None,
         AttestorKind::K8sPsat => {
-            "a node that registers again with a new UID. Revoke its kubelet's credentials"
+            "another node name, or a new UID that attests before the ban or before the upgrade to format 9. Revoke its \
+             kubelet's credentials"
         }
         AttestorKind::X509Pop => {
             "a new certificate that maps to another agent ID. Stop issuing certificates to the machine"

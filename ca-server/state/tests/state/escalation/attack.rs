@@ -258,7 +258,7 @@ impl Attack {
             | Body::SignCheckpoint(_)
             | Body::RecordDenial(_)
             | Body::PruneExpired(_)
-            | Body::PruneAgents(_)
+            | Body::PruneAgents(_) | Body::ReplaceKubernetesNode(_)
             | Body::RequestAuthority(_)
             | Body::HoldIssuing(_)
             | Body::AdoptAgent(_)

@@ -178,3 +178,23 @@ fn a_ban_after_the_backup_covers_the_other_ids_of_its_machine() {
         }
     }
 }
+
+#[test]
+fn a_ban_after_the_backup_covers_the_name_of_its_kubernetes_node() {
+    let join = |cluster: &TestCluster, uid: &str| {
+        let facts = [
+            "k8s_psat:agent_node_name:worker",
+            &format!("k8s_psat:agent_node_uid:{uid}"),
+        ];
+        Body::AttestNode(cluster.attest(&format!("/spire/agent/k8s_psat/east/{uid}"), &facts, uid))
+    };
+    let old = TestCluster::with_governance();
+    let mut now = old.clone();
+    now.accept(unidentified_actor(), join(&now, "n1"));
+    let agent_id = spiffe_id_text("/spire/agent/k8s_psat/east/n1");
+    now.accept(local_actor(), Body::BanAgent(BanAgent { agent_id }));
+    let once = restored(&old, &now).0;
+    for mut cluster in [restored(&old, &once).0, once] {
+        cluster.refuse(unidentified_actor(), join(&cluster, "n2"), Refusal::Banned);
+    }
+}
