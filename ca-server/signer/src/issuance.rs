@@ -457,7 +457,6 @@ impl SvidIssuer {
             .then(|| draw_uuid(self.host.entropy.as_ref()));
         let validity = resolved.validity.capped_at(active.validity.not_after);
         let (subject, actor) = resolved.token_subject_and_actor();
-        // Tokens are not backdated: `iat` is the time of issuance.
         let claims = JwtClaims {
             spiffe_id: subject,
             actor,

@@ -2,7 +2,7 @@
 //! a restart.
 
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::svid::jwt::{Audience, verify_jwt_svid};
+use mintmark_identity::svid::jwt::{Audience, UnverifiedJwtSvid, verify_jwt_svid};
 use mintmark_identity::svid::x509::svid_hash_of_certificate;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::{AgentX509svidParams, CountAgentsRequest, RenewAgentRequest};
@@ -88,6 +88,9 @@ async fn tokens_are_issued_verified_and_logged() {
     let verified = verify_jwt_svid(&svid.token, &audience, &bundles, now(&server), leeway).unwrap();
     assert_eq!(verified.spiffe_id.as_str(), "spiffe://example.org/db");
     assert_eq!(svid.expires_at - svid.issued_at, 300, "SPIRE's default");
+    let claims = UnverifiedJwtSvid::parse(&svid.token).unwrap();
+    let backdate = svid.issued_at - claims.issued_at.unwrap().unix_secs();
+    assert_eq!(backdate, 10, "for verifiers with a slow clock");
     let log = leaves(&server).await;
     let leaf = log
         .iter()

@@ -38,7 +38,7 @@ pub fn renewal_time_after_receipt(
         .max(received_at.saturating_add(life / RENEWALS_PER_LIFETIME_MAX))
 }
 
-/// Returns when to renew a credential that is not backdated, such as a JWT-SVID.
+/// Returns when to renew a credential, given its real issue time.
 #[must_use]
 pub fn renewal_time_between(
     issued_at: Timestamp,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::clock::Timestamp;
 pub use crate::duration::DurationText;
 
-/// How far certificates are backdated, so that a relying party with a slightly slow clock accepts them immediately.
+/// How far SVIDs are backdated, so that a relying party with a slightly slow clock accepts them immediately.
 pub const SVID_BACKDATE: Duration = Duration::from_secs(10);
 
 /// Minimum ratio of an authority's TTL to a leaf's TTL. An authority stays active until a sixth of its lifetime remains

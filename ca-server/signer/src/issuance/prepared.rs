@@ -14,7 +14,7 @@ use mintmark_identity::svid::x509::csr::AllowedKeyType;
 use mintmark_identity::svid::x509::{
     CaCertificate, LeafRequest, LeafSubject, PreparedTbs, Serial, VerifiedCsr, prepare_leaf,
 };
-use mintmark_identity::validity::Validity;
+use mintmark_identity::validity::{SVID_BACKDATE, Validity};
 use mintmark_proto::mintmark::raft::v1::{Intent, intent};
 use mintmark_state::POST_QUANTUM_PROFILE_VERSION;
 
@@ -153,8 +153,15 @@ impl PreparedJwt {
             KeyAlgorithm::Rsa2048 => JwsAlgorithm::Rs256,
             _ => JwsAlgorithm::Es256,
         };
-        let signing_input = jwt_signing_input(&claims, &issuing_authority.authority_id, algorithm)
-            .map_err(IssueError::Claims)?;
+        // Some verifiers reject an `iat` that is ahead of their clock. The audit log and the response keep the real
+        // time, from which agents schedule renewals.
+        let backdated = JwtClaims {
+            issued_at: claims.issued_at.saturating_sub(SVID_BACKDATE),
+            ..claims.clone()
+        };
+        let signing_input =
+            jwt_signing_input(&backdated, &issuing_authority.authority_id, algorithm)
+                .map_err(IssueError::Claims)?;
         let on_behalf_of = resolved.on_behalf_of.as_ref();
         let intent = Intent {
             kind: intent::Kind::Jwt.into(),

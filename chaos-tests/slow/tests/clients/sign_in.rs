@@ -221,7 +221,8 @@ fn a_program_acts_for_a_person_who_lets_it() {
             (&json!(ada), &json!({ "sub": assistant }))
         );
         let life = claims["exp"].as_i64().unwrap() - claims["iat"].as_i64().unwrap();
-        assert!((1..=300).contains(&life), "{life}");
+        // `iat` is backdated by 10 s.
+        assert!((11..=310).contains(&life), "{life}");
     }
 
     far.json(&["delegation", "end", &assistant]);
