@@ -1,8 +1,8 @@
 //! Serves the OpenID discovery document and JWKS (`mintmark_governance::openid`), which external services use to verify
 //! JWT-SVIDs.
 //!
-//! Both documents are served from memory on a dedicated, unauthenticated listener. The data served is never older than
-//! the maximum cache age allowed for clients.
+//! Both documents are served from memory on a dedicated, unauthenticated listener. `mintmark_queries::key_set_cache`
+//! decides how long clients may cache them, and how long a server keeps serving them after losing quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,9 @@ use http::{HeaderName, Method, StatusCode, Uri, header};
 use mintmark_consensus::Consensus;
 use mintmark_federation::web_certificate::{WebCertificateOptions, spawn_web_certificate};
 use mintmark_governance::openid::{DISCOVERY_PATH, DiscoveryDocument, KEYS_PATH, OpenIdKeySet};
+use mintmark_identity::clock::Clock;
 use mintmark_identity::tls::{TlsConfigError, public_server_config};
+use mintmark_queries::key_set_cache::key_set_max_age;
 use mintmark_runtime::drain::DrainWatch;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::HttpServer;
@@ -26,10 +28,6 @@ use serde::Serialize;
 
 use crate::config::openid::OpenIdListener;
 
-/// How long clients may cache a document, and how long a server keeps serving it after losing quorum.
-const CACHE_MAX_AGE: Duration = Duration::from_secs(5 * 60);
-/// `CACHE_MAX_AGE` as a header value.
-const CACHE_CONTROL_VALUE: &str = "public, max-age=300";
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -46,7 +44,7 @@ pub fn spawn_openid_listener(
     drain: &DrainWatch,
     tasks: &Tasks,
 ) -> Result<(), TlsConfigError> {
-    let mut server = HttpServer::new(openid_router(consensus.clone()));
+    let mut server = HttpServer::new(openid_router(consensus.clone(), Arc::clone(&host.clock)));
     if let Some(files) = settings.and_then(|settings| settings.certificate.as_ref()) {
         let options = WebCertificateOptions {
             files: files.clone(),
@@ -65,8 +63,8 @@ pub fn spawn_openid_listener(
 }
 
 /// Returns a router that serves only the two documents.
-pub fn openid_router(consensus: Consensus) -> Router {
-    Router::new().fallback(show).with_state(consensus)
+pub fn openid_router(consensus: Consensus, clock: Arc<dyn Clock>) -> Router {
+    Router::new().fallback(show).with_state((consensus, clock))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,48 +85,51 @@ fn parse(path: &str, issuer: &str) -> Option<OpenIdResource> {
     }
 }
 
-async fn show(Shared(consensus): Shared<Consensus>, method: Method, uri: Uri) -> Response {
+async fn show(
+    Shared((consensus, clock)): Shared<(Consensus, Arc<dyn Clock>)>,
+    method: Method,
+    uri: Uri,
+) -> Response {
     if !matches!(method, Method::GET | Method::HEAD) {
-        return answer(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Only GET.\n".into());
+        return failure(StatusCode::METHOD_NOT_ALLOWED, "Only GET.\n");
     }
+    let (state_age, now) = (consensus.time_since_quorum(), clock.now());
     let known = consensus.read(|state: &State| {
         let issuer = &state.settings()?.jwt_issuer;
         let issuer = (!issuer.is_empty()).then(|| issuer.clone())?;
-        Some((issuer, OpenIdKeySet::from(&*state.trust_bundle()?)))
+        let max_age = state_age.and_then(|age| key_set_max_age(state, age, now));
+        Some((issuer, OpenIdKeySet::from(&*state.trust_bundle()?), max_age))
     });
-    let found = known.and_then(|(issuer, keys)| {
+    let found = known.and_then(|(issuer, keys, max_age)| {
         let resource = parse(uri.path(), &issuer)?;
-        Some((resource, issuer, keys))
+        Some((resource, issuer, keys, max_age))
     });
-    let Some((resource, issuer, keys)) = found else {
-        return answer(StatusCode::NOT_FOUND, TEXT, "Not found.\n".into());
+    let Some((resource, issuer, keys, max_age)) = found else {
+        return failure(StatusCode::NOT_FOUND, "Not found.\n");
     };
-    let is_old = consensus
-        .time_since_quorum()
-        .is_none_or(|age| age > CACHE_MAX_AGE);
-    if is_old || keys.is_empty() {
+    let Some(max_age) = max_age.filter(|_| !keys.is_empty()) else {
         let text = "Temporarily unavailable. Try again in a moment.\n";
-        return answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, text.into());
-    }
-    match resource {
-        OpenIdResource::Discovery => document(&DiscoveryDocument::new(&issuer, &keys)),
-        OpenIdResource::Keys => document(&keys),
-    }
-}
-
-fn document(content: &impl Serialize) -> Response {
-    match serde_json::to_string(content) {
-        Ok(text) => answer(StatusCode::OK, JSON, text),
-        Err(_) => answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, String::new()),
-    }
-}
-
-fn answer(status: StatusCode, kind: &'static str, body: String) -> Response {
-    let caching = if status == StatusCode::OK {
-        CACHE_CONTROL_VALUE
-    } else {
-        "no-store"
+        return failure(StatusCode::SERVICE_UNAVAILABLE, text);
     };
+    match resource {
+        OpenIdResource::Discovery => document(&DiscoveryDocument::new(&issuer, &keys), max_age),
+        OpenIdResource::Keys => document(&keys, max_age),
+    }
+}
+
+fn document(content: &impl Serialize, max_age: Duration) -> Response {
+    let caching = format!("public, max-age={}", max_age.as_secs());
+    match serde_json::to_string(content) {
+        Ok(text) => response(StatusCode::OK, JSON, &caching, text),
+        Err(_) => failure(StatusCode::INTERNAL_SERVER_ERROR, ""),
+    }
+}
+
+fn failure(status: StatusCode, text: &str) -> Response {
+    response(status, TEXT, "no-store", text.to_owned())
+}
+
+fn response(status: StatusCode, kind: &str, caching: &str, body: String) -> Response {
     let headers: [(HeaderName, &str); 4] = [
         (header::CONTENT_TYPE, kind),
         (header::CACHE_CONTROL, caching),

@@ -9,6 +9,7 @@ pub mod certificate_names;
 pub mod compromise;
 pub mod entry_delta;
 pub mod explain;
+pub mod key_set_cache;
 pub mod privileged_ids;
 pub mod renewal_pace;
 pub mod replacement_progress;

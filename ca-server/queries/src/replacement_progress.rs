@@ -11,6 +11,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 use mintmark_state::{State, is_pending_or_in_bundle, missing_acknowledgements};
 
 use crate::compromise::must_revoke;
+use crate::key_set_cache::earliest_activation_for_verifiers;
 use crate::renewal_pace::{bundle_delivery_time, expected_renewal_time, expected_revocation};
 use crate::rotation::{REVOCATION_GRACE, proof_deadline, revocable_from};
 use crate::rotation_deadlines::{
@@ -217,6 +218,10 @@ fn activation(
         (
             "federation partners",
             state.earliest_activation_for_partners(next, now),
+        ),
+        (
+            "cached key sets to expire",
+            earliest_activation_for_verifiers(state, next, now),
         ),
         ("Istio proxies", proxies),
         (

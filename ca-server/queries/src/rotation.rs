@@ -23,6 +23,7 @@ use mintmark_state::{
 };
 
 use crate::compromise::{must_revoke, overdue_servers};
+use crate::key_set_cache::earliest_activation_for_verifiers;
 use crate::renewal_pace::announced_spread;
 use crate::rotation_deadlines::{
     COMPROMISE_SPREAD_MAX, activation_deadline, awaited_renewals, revocation_deadline,
@@ -292,11 +293,13 @@ fn plan_kind(
 /// Plans the withdrawal of a superseded authority during a replacement. The authority is tainted first, then revoked
 /// once all its SVIDs have been replaced.
 ///
-/// JWT-SVIDs that were already delivered to workloads cannot be replaced, so a JWT authority is instead retired when
-/// its last token expires. A compromised authority is revoked at its deadline in any case.
+/// JWT-SVIDs that were already delivered to workloads cannot be replaced, and a taint removes their key from the OpenID
+/// key set, so a JWT authority is left alone until its last token expires. A compromised authority is tainted at once,
+/// and revoked at its deadline in any case.
 fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<RotationStep> {
     let mut old = state.authorities(kind).filter(|one| {
-        state.should_withdraw_authority(one)
+        let awaits_expiry = kind == AuthorityKind::Jwt && !state.needs_emergency_replacement(one);
+        state.should_withdraw_authority(one) && !awaits_expiry
             || one.state() == AuthorityState::Old && must_revoke(state, one)
     });
     old.find_map(|authority| {
@@ -419,6 +422,9 @@ fn plan_published(
     }
     // External services must see the next key first.
     if state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
+        return None;
+    }
+    if earliest_activation_for_verifiers(state, next, now).is_some_and(|end| now < end) {
         return None;
     }
     // Pods whose files are written by Kubernetes must also receive the next key first.
@@ -561,7 +567,12 @@ fn retirable(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rotat
 /// retired authority, so a compromised one is revoked instead.
 fn removal(state: &State, authority: &Authority) -> RotationStep {
     let id = authority.id.clone();
+    // The taint keeps a restore from bringing back a key that an operator has replaced.
+    let is_replaced_jwt_key = authority.kind() == AuthorityKind::Jwt
+        && authority.last_svid_not_after_ms != 0
+        && state.should_withdraw_authority(authority);
     match (state.is_authority_compromised(authority), authority.tainted) {
+        (false, false) if is_replaced_jwt_key => taint(state, authority),
         (false, _) => RotationStep::Retire { id },
         (true, false) => taint(state, authority),
         (true, true) => RotationStep::Revoke { id },

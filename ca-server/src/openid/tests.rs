@@ -11,7 +11,7 @@ use tower::ServiceExt as _;
 use super::*;
 
 async fn get(server: &TestServer, path: &str) -> (StatusCode, String) {
-    let router = openid_router(server.consensus.clone());
+    let router = openid_router(server.consensus.clone(), server.clock.clone());
     let request = Request::get(path).body(Body::empty()).unwrap();
     let answer = router.oneshot(request).await.unwrap();
     let status = answer.status();

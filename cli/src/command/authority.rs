@@ -31,6 +31,10 @@ use crate::command::federation::partners::{AuthorityChange, announce_to_operator
 
 const IMPORT_STEPS: &str = "run `mintmark authority csr`, have the offline CA sign it, and run `mintmark authority import`";
 
+/// The effect of withdrawing a JWT key without the waits of a rotation.
+pub const KEY_SET_NOTICE: &str = "the OpenID key set drops the JWT key without waiting for its tokens to expire. For up to five minutes,\nservices \
+     with a cached copy still accept that key, and may reject its successor: clear their caches";
+
 /// Subcommands of `mintmark authority`.
 #[derive(Debug, Subcommand)]
 pub enum AuthorityCommand {
@@ -67,7 +71,8 @@ The cluster prepares new authorities, activates them once every agent trusts the
 ones, so that agents renew the SVIDs they signed. It revokes the old X.509 authority once no agent has an
 SVID that it signed. That takes about a minute with 5,000 connected agents. The old JWT authority
 is removed when the last token that it signed expires. If federation partners poll the bundle endpoint,
-the new authorities first wait until partners have fetched them, 15 minutes by default.
+the new authorities first wait until partners have fetched them, 15 minutes by default. If a JWT issuer is
+set, the new JWT authority waits five minutes, until cached key sets have expired.
 
 Each step skips the agents and servers that miss its deadline. Workloads on a skipped node cannot
 authenticate until its agent reconnects. The default deadline doubles while most agents are missing.
@@ -89,6 +94,8 @@ you revoke it, so workloads keep working while their agents replace them.
 
 The successor does not wait for federation partners, so they usually need a new invitation. Nor does it
 wait for Istio proxies and Pod Certificates: their connections can fail until they renew or restart.
+A tainted JWT authority leaves the OpenID key set at once, and services that have cached the set can
+reject its successor's tokens for five minutes.
 
 Under an offline CA, issuance stops until you import a successor. To avoid that, import one first.
 
@@ -314,6 +321,8 @@ fn show(
     let mut record = describe(&authority).and_lines([("next", next(&authority))]);
     if authority.kind() == state::AuthorityKind::X509 {
         record = record.and_lines(pod_notices(known, RootChange::Forced, context.now()));
+    } else if authority.activated_at_ms != 0 {
+        record = record.and_lines([("verifiers", KEY_SET_NOTICE.to_owned())]);
     }
     context.output.print_record(&record)
 }

@@ -17,6 +17,7 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 use mintmark_proto::spire::localauthority as wire;
+use mintmark_queries::key_set_cache::earliest_activation_for_verifiers;
 use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_state::{State, missing_acknowledgements};
 use tokio::time::Instant;
@@ -154,6 +155,7 @@ impl LocalAuthorityService {
                 "the servers have not yet proven that they can use the authority; retry in a few seconds",
             ));
         };
+        self.check_caches_have_expired(id)?;
         let body = command::Body::ActivateAuthority(ActivateAuthority {
             authority_id: id.to_owned(),
             ground: ground.into(),
@@ -170,6 +172,21 @@ impl LocalAuthorityService {
             Err(error) if !self.guard.consensus.read(is_active) => Err(error),
             _ => Ok(activated),
         }
+    }
+
+    fn check_caches_have_expired(&self, id: &str) -> Result<(), ApiError> {
+        let now = self.guard.host.clock.now();
+        let refusal = self.guard.consensus.read(|state| {
+            let until = earliest_activation_for_verifiers(state, state.authority(id)?, now)?;
+            let active = &state.active_authority(JWT)?.id;
+            (now < until && active != id).then(|| {
+                format!(
+                    "verifiers may cache a key set without this key until {until}; retry then. If the active key \
+                     is compromised, run `mintmark authority taint {active}`"
+                )
+            })
+        });
+        refusal.map_or(Ok(()), |detail| Err(forbidden_now(&detail)))
     }
 
     /// Waits briefly for all parties to receive the authority. Returns the justification for activating it, or `None`

@@ -94,6 +94,18 @@ impl State {
         authority.prepared_at_ms < self.pollers.0.compromised_before_ms
     }
 
+    /// Returns true if the authority is tainted or compromised, so that its successor does not wait for outside parties.
+    #[must_use]
+    pub fn needs_emergency_replacement(&self, active: &Authority) -> bool {
+        let is_compromised = if self.format_version() >= FORMAT_GUARDS {
+            self.is_authority_compromised(active)
+        } else {
+            // Older formats do not record a compromise, but replace the trust-domain key after one.
+            self.keys.may_be_exposed() || self.trust_domain_key_change().is_some()
+        };
+        is_compromised || active.tainted
+    }
+
     /// Returns the clients that fetched this cluster's bundle in the last day. A restore restarts that period, because
     /// the polls since the backup are lost.
     pub fn bundle_pollers(&self, now: Timestamp) -> impl Iterator<Item = &BundlePoller> {
@@ -123,19 +135,13 @@ impl State {
     /// partners is unnecessary or not allowed.
     #[must_use]
     pub fn partner_lead_time(&self, active: &Authority, now: Timestamp) -> Option<Duration> {
-        let (has_partners, is_compromised) = match self.format_version() >= FORMAT_GUARDS {
-            true => (
-                self.bundle_pollers(now).next().is_some(),
-                self.is_authority_compromised(active),
-            ),
-            // Older formats record neither pollers nor compromises, so infer them: most federations are mutual, and the
-            // trust-domain key is replaced after a compromise.
-            false => (
-                self.federated_domains().len() > 0,
-                self.keys.may_be_exposed() || self.trust_domain_key_change().is_some(),
-            ),
+        let has_partners = if self.format_version() >= FORMAT_GUARDS {
+            self.bundle_pollers(now).next().is_some()
+        } else {
+            // Older formats do not record pollers, but most federations are mutual.
+            self.federated_domains().len() > 0
         };
-        if !has_partners || is_compromised || active.tainted {
+        if !has_partners || self.needs_emergency_replacement(active) {
             return None;
         }
         let restored_at_ms = self.epoch_start().map_or(0, |start| start.began_at_ms);

@@ -1,8 +1,7 @@
 //! The key type of JWT authorities, and how long a key is published to external services before it is activated.
 //!
-//! If external services may have cached the current key, its successor is published for a day before activation. If the
-//! current key may be compromised, the successor is activated immediately. See also `rotation`, `authority_lifetime`
-//! and `mintmark_governance::openid`.
+//! The successor of a long-lived key is published for a day before activation, for services that ignore cache headers.
+//! A manual rotation or a server's removal waits only as long as `mintmark_queries::key_set_cache` requires.
 
 use std::time::Duration;
 

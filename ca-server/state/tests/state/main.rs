@@ -37,6 +37,7 @@ mod issuance;
 mod join_token_revocation;
 mod jwt_keys;
 mod key_change;
+mod key_set_cache;
 mod kubernetes;
 mod layers;
 mod lost;

@@ -129,14 +129,24 @@ async fn start(
     let call = async |asked| client.replace_authorities(asked).await;
     let sent = send_with_approval_status(context, "rotate the authorities", asked, call).await;
     let (answer, was_approved) = sent?;
+    let replacement = answer.replacement.ok_or_else(malformed)?;
     if !answer.started && !was_approved {
         print_note("this rotation is already in progress; showing its status");
+        if replacement.parts.iter().any(is_x509_done) {
+            print_note(
+                "it has already replaced the X.509 authority. To replace that again, for example after a ban, run\n\
+                 `mintmark authority rotate --abort`, and repeat this command",
+            );
+        }
     }
-    let replacement = answer.replacement.ok_or_else(malformed)?;
     if deadline_seconds != 0 && replacement.deadline_seconds == 0 {
         print_note("warning: this server runs an older release, and ignored --deadline");
     }
     Ok(replacement)
+}
+
+fn is_x509_done(part: &Part) -> bool {
+    part.kind() == AuthorityKind::X509 && part.phase() == Phase::Done
 }
 
 async fn status(client: &mut ClusterClient<Channel>) -> Result<Option<wire::Replacement>, Failure> {
@@ -207,10 +217,7 @@ async fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), 
     if let Ok((channel, status)) = Box::pin(fetch_status(context)).await {
         names = PartyNames::fetch(&channel, &status.members, &awaited_parties(replacement)).await;
         blocking = blocking_servers(replacement, status.members);
-        let mut parts = replacement.parts.iter();
-        let is_withdrawn =
-            parts.any(|part| part.kind() == AuthorityKind::X509 && part.phase() == Phase::Done);
-        if is_withdrawn && !replacement.keep_old {
+        if replacement.parts.iter().any(is_x509_done) && !replacement.keep_old {
             let since = Timestamp::from_unix_millis(replacement.ended_at_ms);
             let change = RootChange::Rotated((replacement.ended_at_ms != 0).then_some(since));
             pods = fetch_pod_notices(channel, change, context).await;
@@ -278,7 +285,8 @@ fn describe_part(part: &Part) -> Record {
 
 fn next(replacement: &wire::Replacement) -> String {
     let mut parts = replacement.parts.iter();
-    let is_tainted = parts.any(|part| part.phase() == Phase::Taint);
+    let is_tainted =
+        parts.any(|part| part.kind() == AuthorityKind::X509 && part.phase() == Phase::Taint);
     match state_name(replacement) {
         "running" => "follow it with `mintmark authority rotate --status --wait`",
         "paused" => "resume it with the command that started it, or abort it with `mintmark authority rotate --abort`",
@@ -287,7 +295,7 @@ fn next(replacement: &wire::Replacement) -> String {
              the bundle when\nthe last of them expires, or when you revoke it: see `mintmark authority list`"
         }
         "aborted" => {
-            "the old authorities stay active. Any prepared authority is activated on the normal schedule: \
+            "authorities that were not replaced yet stay active. The remaining steps follow the normal schedule: \
              see\n`mintmark authority list`"
         }
         _ if replacement.keep_old => {

@@ -11,6 +11,7 @@ use mintmark_proto::mintmark::cluster::v1::{RemoveServerResponse, Status};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::transport::Channel;
 
+use crate::command::authority::KEY_SET_NOTICE;
 use crate::command::authority::pods::{RootChange, fetch_pod_notices};
 use crate::command::authority::progress::{ProgressWatch, fetch_status, poll_status};
 use crate::command::federation::partners::{AuthorityChange, fetch_notice};
@@ -63,6 +64,7 @@ pub async fn follow(
     let change = AuthorityChange::Compromise(AuthorityKind::X509);
     let partners = fetch_notice(channel.clone(), change).await;
     lines.extend(partners.map(|notice| ("partners", notice)));
+    lines.push(("verifiers", KEY_SET_NOTICE.to_owned()));
     lines.extend(fetch_pod_notices(channel, RootChange::Forced, context).await);
     lines.extend(exposure_lines(exposure(&status)));
     Ok(lines)

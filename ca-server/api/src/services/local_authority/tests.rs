@@ -118,3 +118,26 @@ async fn who_is_nobody_sees_no_authority_and_without_one_above_none_is_withdrawn
     let refused = service.taint_x509_upstream_authority(asked).await;
     assert_eq!(refused.unwrap_err().code(), Code::FailedPrecondition);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_jwt_key_is_activated_only_after_cached_key_sets_have_expired() {
+    let server = Box::pin(TestServer::issuing_with(|settings| {
+        settings.jwt_issuer = "https://id.example.org".to_owned();
+    }))
+    .await;
+    let service = server.services.local_authority.clone();
+    let asked = local_request(wire::PrepareJwtAuthorityRequest {});
+    let prepared = service.prepare_jwt_authority(asked).await.unwrap();
+    let next = id(prepared.into_inner().prepared_authority);
+    let activate = || {
+        let authority_id = next.clone();
+        service.activate_jwt_authority(local_request(wire::ActivateJwtAuthorityRequest {
+            authority_id,
+        }))
+    };
+    let refused = activate().await.unwrap_err();
+    assert_eq!(refused.code(), Code::FailedPrecondition);
+    assert!(refused.message().contains("authority taint"), "{refused}");
+    tokio::time::sleep(Duration::from_secs(311)).await;
+    activate().await.unwrap();
+}
