@@ -21,6 +21,7 @@ mod authority_calls_are_linearizable;
 mod automatic_responses_only_withdraw;
 mod banned_agents_get_nothing;
 mod bundles_keep_live_authorities;
+mod cached_key_sets_verify_tokens;
 mod call_history;
 mod changes_are_in_the_log;
 mod critical_actions_are_approved;
@@ -161,6 +162,7 @@ impl Invariants {
             Box::<events_are_on_a_quorum_or_archived::EventsAreOnAQuorumOrArchived>::default(),
             Box::<leaders_have_what_is_applied::LeadersHaveWhatIsApplied>::default(),
             Box::new(partners_know_active_authorities::PartnersKnowActiveAuthorities),
+            Box::new(cached_key_sets_verify_tokens::CachedKeySetsVerifyTokens),
             Box::new(changes_are_in_the_log::ChangesAreInTheLog),
             Box::new(critical_actions_are_approved::CriticalActionsAreApproved),
             Box::<policies_only_forbid::PoliciesOnlyForbid>::default(),

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use mintmark_consensus::{Consensus, RaftRole, RaftStatus};
 use mintmark_proto::header::VOTERS_MAX;
-use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityState};
+use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityKind, AuthorityState};
 use mintmark_state::StatePosition;
 
 use crate::sim::world::SharedWorld;
@@ -126,11 +126,13 @@ impl ServerViews {
         told
     }
 
-    /// Returns true if an authority signs on this server that a removed server knows.
-    pub fn signs_with_exposed_key(&self, name: &str) -> bool {
+    /// Returns true if a removed server knows the key that signs this kind of SVID on this server.
+    pub fn signs_with_exposed_key(&self, name: &str, kind: AuthorityKind) -> bool {
         let view = &self.servers[name];
         view.authorities.iter().any(|one| {
-            one.state() == AuthorityState::Active && one.prepared_at_ms < view.server_left_at_ms
+            one.kind() == kind
+                && one.state() == AuthorityState::Active
+                && one.prepared_at_ms < view.server_left_at_ms
         })
     }
 

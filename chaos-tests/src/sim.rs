@@ -38,6 +38,7 @@ pub mod shell;
 pub mod simulated_instant;
 pub mod situations;
 pub mod trace;
+pub mod verifier;
 pub mod witness;
 pub mod workload;
 pub mod workload_secrets;

@@ -21,6 +21,7 @@ use chaos_tests::real_processes::wait;
 
 mod credentials;
 mod istio;
+mod jwt_filter;
 mod pilot_agent;
 mod withdrawals;
 

@@ -92,7 +92,7 @@ fn run(fuzz: &Path, bug: &Bug, seed: u64) -> Option<String> {
     let name = bug.name;
     let output = Command::new(fuzz)
         .args(["--json", "--seed", &seed.to_string()])
-        .arg(bug.scenario.unwrap_or("--script=faults"))
+        .args(bug.scenario.unwrap_or("--script=faults").split(' '))
         .env("MINTMARK_BUG", name)
         .stdin(Stdio::null())
         .output()

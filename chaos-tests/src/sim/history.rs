@@ -35,6 +35,8 @@ pub enum Feature {
     Approvals,
     /// Scheduled ones. Without them, the operator creates backups when `doctor` asks.
     Backups,
+    /// A service verifies tokens with a cached OpenID key set.
+    Verifier,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -88,6 +90,19 @@ impl Feature {
 }
 
 impl Step {
+    /// Whether the step may replace or lose JWT keys without notice.
+    pub fn is_emergency(self) -> bool {
+        matches!(
+            self,
+            Self::Compromise
+                | Self::Recovery
+                | Self::Restore
+                | Self::RevertedDisks
+                | Self::FutureClock
+                | Self::PastClock
+        )
+    }
+
     fn required_feature(self) -> Option<Feature> {
         match self {
             Self::ReplacedServer => Some(Feature::SeveralServers),

@@ -28,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_queries::rotation::ROTATED_KINDS;
 use mintmark_state::State;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -47,6 +48,7 @@ use super::role_changes::RoleChange;
 use super::server::{FIRST_SERVER, TRUST_DOMAIN};
 use super::simulated_instant::SimulatedInstants;
 use super::situations::{LONG_ABSENCE, SituationCounts};
+use super::verifier::{VERIFIER_MACHINE, run_verifier};
 use super::witness::{WITNESS_MACHINE, run_witness};
 use super::workload_secrets::secret_name;
 use super::world::SharedWorld;
@@ -219,6 +221,8 @@ fn add_key_services(shape: &RunParameters, sim: &mut turmoil::Sim<'static>, worl
 async fn run_machine(world: SharedWorld, name: String, shape: RunParameters) -> turmoil::Result {
     if name.starts_with("server-") {
         Box::pin(server::run_server(world, name, shape)).await
+    } else if name == VERIFIER_MACHINE {
+        Box::pin(run_verifier(world)).await
     } else if name == WITNESS_MACHINE {
         Box::pin(run_witness(world)).await
     } else if name == PARTNER_MACHINE && shape.history.is_some() {
@@ -267,6 +271,11 @@ impl<'p> Simulation<'p> {
             .chain(people(shape))
             .chain(partner)
             .chain(witness)
+            .chain(
+                shape
+                    .has(Feature::Verifier)
+                    .then(|| VERIFIER_MACHINE.to_owned()),
+            )
         {
             let machine = SimMachine::new(&name, shape.seed, world.time.clone());
             world.lock().machines.insert(name.clone(), machine);
@@ -843,11 +852,13 @@ impl<'p> Simulation<'p> {
     fn is_healthy(&mut self) -> Result<(), String> {
         let (members, running) = self.members();
         self.views.check_agreement(&running, members)?;
-        if !self.life.may_rotation_wait(&self.plan.shape)
-            && let Some(name) = running
-                .iter()
-                .find(|name| self.views.signs_with_exposed_key(name))
-        {
+        let is_late = |name: &&String| {
+            ROTATED_KINDS.into_iter().any(|kind| {
+                !self.life.may_rotation_wait(&self.plan.shape, kind)
+                    && self.views.signs_with_exposed_key(name, kind)
+            })
+        };
+        if let Some(name) = running.iter().find(is_late) {
             return Err(format!(
                 "on {name} an authority signs that a removed server knows"
             ));

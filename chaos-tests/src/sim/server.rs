@@ -27,6 +27,7 @@ use super::partner::{BUNDLE_ENDPOINT_PORT, PARTNER_MACHINE};
 use super::plan::RunParameters;
 use super::probes::run_probes;
 use super::shell::run_shell;
+use super::verifier::OPENID_PORT;
 use super::world::SharedWorld;
 
 pub const API_PORT: u16 = 8081;
@@ -188,6 +189,10 @@ fn cluster_config(name: &str, shape: &RunParameters) -> Value {
     if shape.partner {
         file["federation"]["listen"] = format!("0.0.0.0:{BUNDLE_ENDPOINT_PORT}").into();
         file["federation"]["url"] = format!("https://{name}:{BUNDLE_ENDPOINT_PORT}").into();
+    }
+    if shape.has(Feature::Verifier) {
+        file["openid"]["listen"] = format!("0.0.0.0:{OPENID_PORT}").into();
+        file["settings"]["jwt_issuer"] = format!("http://{FIRST_SERVER}:{OPENID_PORT}").into();
     }
     if shape.has(Feature::Backups) {
         let recipient = BACKUP_KEY.recipient().to_string();

@@ -180,6 +180,7 @@ async fn ask_for_token(world: &SharedWorld, machine: &str, uid: u32, client: &mu
             machine,
             &format!("user {uid} has {words} of {}", token.spiffe_id),
         );
+        inner.verifier.record_token(&token.token, world.time.now());
         inner.oracle.record_token(at, machine, uid, &token, verdict);
     }
 }

@@ -29,6 +29,7 @@ use super::partner::PartnerState;
 use super::server::FIRST_SERVER;
 use super::shell::Terminal;
 use super::trace::EventTrace;
+use super::verifier::VerifierState;
 use super::witness::WitnessSetup;
 use crate::oracle::Oracle;
 
@@ -97,6 +98,7 @@ pub struct WorldState {
     /// The partner of a history, which is a real server.
     pub partner_server: Option<Consensus>,
     pub witness: WitnessSetup,
+    pub verifier: VerifierState,
     /// In a history, approvers act only during faults.
     pub are_approvers_busy: bool,
     pub truth: GroundTruth,

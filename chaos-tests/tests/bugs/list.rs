@@ -9,7 +9,7 @@ pub struct Bug {
     pub properties: &'static [&'static str],
     /// A seed that does.
     pub seed: u64,
-    /// The simulator's option for a directed scenario, if random histories rarely reveal it.
+    /// The simulator's options for a directed scenario, if random histories rarely reveal it.
     pub scenario: Option<&'static str>,
 }
 
@@ -49,6 +49,7 @@ const ONE_HISTORY: &str = "operators saw one history";
 const DELETED: &str = "deleted entries get nothing";
 const VALID: &str = "SVIDs are valid when they are given";
 const IN_ROLES: &str = "operators stay in their roles";
+const CACHES_VERIFY: &str = "cached key sets verify tokens";
 const REACHES: &str = "a withdrawal reaches every consumer";
 const RESUMES: &str = "consumers are served once their dependencies return";
 const TAKEN_BACK: &str = "what is taken back is gone within a second";
@@ -72,6 +73,10 @@ pub const BUGS: [Bug; 43] = [
     bug("result-forgotten", "The result of a request is forgotten, and its repetition is another request.",
         &[ONE_HISTORY], 1),
     // Issuance.
+    bug("jwt-key-signs-early", "A new JWT key signs while key sets without it may be cached.",
+        &[CACHES_VERIFY], 1).with("--features=one-server,verifier --steps=rotation"),
+    bug("jwt-key-leaves-early", "A manual rotation taints a JWT key whose tokens are still valid.",
+        &[CACHES_VERIFY], 1).with("--features=one-server,verifier --steps=rotation"),
     bug("signed-before-commit", "A workload's SVID is signed while its intent is still on the way to the log.",
         &["released SVIDs are in the log"], 1),
     bug("serial-reused", "A server uses one serial for all it issues, and the state does not compare serials.",

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::state::v1::PqMode;
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, PqMode};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -55,9 +55,11 @@ impl Life {
         }
     }
 
-    /// With the default lifetimes, a rotation waits for a partner or an absent node for longer than a step takes.
-    pub(super) fn may_rotation_wait(&self, shape: &RunParameters) -> bool {
-        shape.has(Feature::Partner) || self.last_departure.is_some()
+    /// With the default lifetimes, a rotation waits for a partner, an absent node or cached key sets for longer than a step takes.
+    pub(super) fn may_rotation_wait(&self, shape: &RunParameters, kind: AuthorityKind) -> bool {
+        shape.has(Feature::Partner)
+            || self.last_departure.is_some()
+            || kind == AuthorityKind::Jwt && shape.has(Feature::Verifier)
     }
 }
 
@@ -65,12 +67,15 @@ impl Simulation<'_> {
     pub(super) fn live(&mut self, history: &History) -> Checked {
         self.found_cluster()?;
         self.finish_step()?;
+        self.check_verifier()?;
         for (number, &step) in (1..).zip(&history.steps) {
             self.world.trace_event(
                 "driver",
                 &format!("step {number}: {step:?} at {}", self.world.time.now()),
             );
             let result = self.take_step(step).and_then(|()| self.finish_step());
+            // Not part of `finish_step`, which an emergency also calls before it has ended.
+            let result = result.and_then(|()| self.check_verifier());
             result.map_err(|violation| InvariantViolation {
                 seen: format!("in step {number}, {step:?}: {}", violation.seen),
                 ..violation
@@ -121,6 +126,9 @@ impl Simulation<'_> {
             between(366 * DAY, 500 * DAY),
         ];
         let error_ms = [hours, days, years][self.life.draws.gen_range(0..3)].as_millis() as i64;
+        if step.is_emergency() {
+            self.world.lock().verifier.suspend();
+        }
         match step {
             Step::Faults => self.inject_faults(),
             Step::Reboot => self.switch_off_for(Duration::ZERO),
@@ -146,7 +154,8 @@ impl Simulation<'_> {
     /// Rotations that wait for a partner or an absent node continue into the next steps.
     fn rotate(&mut self) -> Checked {
         self.succeed("mintmark authority rotate")?;
-        self.run_for(Duration::from_secs(15))
+        self.run_for(Duration::from_secs(15))?;
+        self.follow_jwt_rotation()
     }
 
     fn inject_faults(&mut self) -> Checked {

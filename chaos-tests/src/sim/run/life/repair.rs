@@ -25,10 +25,7 @@ impl Simulation<'_> {
         loop {
             let service = self.wait_for_service()?;
             let server = self.running_server()?;
-            let mint = format!(
-                "mintmark jwt mint --spiffe-id spiffe://{TRUST_DOMAIN}/probe --audience probe"
-            );
-            let refusal = self.run_command(&server, &mint)?.error;
+            let refusal = self.mint_token(&server)?;
             let findings = self.open_findings(&server)?;
             if service.is_ok() && refusal.is_none() && findings.is_empty() {
                 let now = self.world.time.now();
@@ -88,6 +85,8 @@ impl Simulation<'_> {
             _ if one.severity < Severity::Warning => false,
             // The simulator's own limit, the drawn size, and the random requests and API keys of the approvers.
             "open-files" | "servers" | "requests" | "exposed" => false,
+            // The simulated issuer has no public HTTPS name.
+            "issuer" => false,
             // These end by themselves, when SVIDs or the stolen intermediate expire.
             "compromise" => !one.what.contains("through its upstream root"),
             "tainted" => !one.fix.starts_with("wait: the cluster withdraws it"),
