@@ -129,9 +129,7 @@ impl BrokerApi {
             .await?;
         let state = self.local_api.cache.current();
         let identities = self.local_api.identities_for(&state, &caller)?;
-        let slot = self
-            .streams
-            .open_for_owner(&permission.spiffe_id.to_string())?;
+        let slot = self.streams.open(&permission.spiffe_id.to_string())?;
         let ids = identities
             .iter()
             .map(|one| one.entry.entry.spiffe_id.to_string());

@@ -132,17 +132,17 @@ impl std::fmt::Debug for RawConfig {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawLimits {
-    /// Maximum open streams per user.
+    /// Maximum open streams per pod or user.
     pub streams_per_uid: Option<usize>,
     /// Connections to the public socket.
     pub connections: Option<usize>,
-    /// Maximum connections per user.
+    /// Maximum connections per pod or user.
     pub connections_per_uid: Option<usize>,
     /// X.509-SVIDs cached without an open stream.
     pub x509_svids: Option<usize>,
     /// Cached JWT-SVIDs.
     pub jwt_svids: Option<usize>,
-    /// New JWT-SVIDs per second, per user.
+    /// New JWT-SVIDs per second, per pod or user.
     pub jwt_svids_per_second_per_uid: Option<u32>,
     /// Maximum open streams per broker.
     pub streams_per_broker: Option<usize>,

@@ -42,6 +42,7 @@ use crate::{
     csi::{CsiDriver, CsiOptions, pod_sockets::PodSockets},
     metrics,
     sds::SdsService,
+    workload::pod_quotas::PodQuotaListener,
     workload_api::{WorkloadApi, token_exchange::token_exchange_router},
     workload_secrets::{SecretFetcher, WorkloadSecretsService},
 };
@@ -192,10 +193,14 @@ impl Listeners {
                 tasks.spawn(gate, readiness.clone().follow_condition(gate, reachable));
             }
         }
-        let listener = match self.csi {
+        let mut listener = match self.csi {
             Some((options, csi)) => serve_csi(context, options, csi, self.public, tasks, drain),
             None => self.public,
         };
+        if config.workload.k8s.is_some() {
+            let attestors = context.local_api.workload_attestors.clone();
+            listener = Box::new(PodQuotaListener::new(listener, attestors));
+        }
         spawn_grpc("workload api", public, listener, tasks, drain);
         spawn_grpc("admin api", admin, self.admin, tasks, drain);
         if let Some((server, listener)) = broker.zip(self.broker) {
@@ -264,7 +269,7 @@ fn limits(config: &Config) -> GrpcLimits {
         flow_control_window_bytes: WINDOW,
         connections: ConnectionLimits {
             max_connections: places,
-            // A single user may use at most half of the connections.
+            // A single user or pod may use at most half of the connections.
             max_connections_per_uid: limits.connections_per_uid.min(places / 2).max(1),
             max_request_bytes: all.max(8 * CONNECTION_BYTES),
             max_request_bytes_per_client: bytes(of_user).max(2 * CONNECTION_BYTES),

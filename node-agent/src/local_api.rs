@@ -59,14 +59,14 @@ pub struct LocalApiState {
     pub cache: AgentCache,
     pub jwt_svid_cache: JwtSvidCache,
     pub issuer: Arc<dyn SvidIssuer>,
-    /// Per-user rate limit for new tokens.
+    /// Rate limit for new tokens, per pod or user.
     pub token_rate_limiter: Arc<RateLimiter>,
-    /// Per-user rate limit for log messages.
+    /// Rate limit for log messages, per pod or user.
     pub caller_log_limiter: CallerLogLimiter,
     /// Attests the processes that connect.
     pub workload_attestors: WorkloadAttestors,
     pub node_reporter: NodeReporter,
-    /// Per-user limit on open streams.
+    /// Limit on open streams, per pod or user.
     pub streams: StreamLimiter,
     /// Time window for staggering pushes that do not contain a new SVID.
     pub push_splay: Duration,
@@ -91,6 +91,12 @@ impl AttestedCaller {
         self.peer.uid
     }
 
+    /// Names the pod or user whose limits apply.
+    #[must_use]
+    pub fn quota_key(&self) -> String {
+        self.peer.quota_key()
+    }
+
     /// Returns the represented workload, if the caller is a broker.
     #[must_use]
     pub fn represented_workload(&self) -> Option<&ResolvedWorkload> {
@@ -103,7 +109,7 @@ impl AttestedCaller {
     pub fn jwt_rate_limit_key(&self) -> String {
         match &self.represents {
             Some(represents) => represents.jwt_rate_limit_key(),
-            None => format!("uid {}", self.uid()),
+            None => self.quota_key(),
         }
     }
 
@@ -176,7 +182,7 @@ impl LocalApiState {
         };
         if identities.is_empty() {
             self.metrics.callers_denied.inc();
-            self.tell_of_no_identity(&caller.peer);
+            self.log_no_identity(&caller.peer);
             return Err(grpc_status::no_identity());
         }
         caller.served.record(&identities);
@@ -197,7 +203,7 @@ impl LocalApiState {
         if let Some(problem) = classical.and_then(|one| one.key_type_conflict(&identities))
             && self
                 .caller_log_limiter
-                .may_log_deduplicated(&uid.to_string(), "mixed key types")
+                .may_log_deduplicated(&caller.quota_key(), "mixed key types")
         {
             tracing::warn!(code = %code::MIXED_KEY_TYPES, pid, uid, "{problem}");
         }
@@ -249,10 +255,10 @@ impl LocalApiState {
         denial.map_or_else(grpc_status::shutting_down, grpc_status::agent_denied)
     }
 
-    fn tell_of_no_identity(&self, peer: &UnixPeer) {
+    fn log_no_identity(&self, peer: &UnixPeer) {
         if self
             .caller_log_limiter
-            .may_log_deduplicated(&peer.uid.to_string(), "no identity")
+            .may_log_deduplicated(&peer.quota_key(), "no identity")
         {
             tracing::info!(
                 code = %code::NO_IDENTITY_ISSUED, pid = peer.pid, uid = peer.uid,
@@ -358,7 +364,7 @@ impl<R: MessageRenderer> StateFollower<R> {
                     self.delayed = None;
                     self.local_api.metrics.stream_messages_sent.inc();
                     let reporter = &self.local_api.node_reporter;
-                    reporter.record_response_size(self.caller.uid(), R::size(&message));
+                    reporter.record_response_size(&self.caller.quota_key(), R::size(&message));
                     return Ok(message);
                 }
             }

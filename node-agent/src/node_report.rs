@@ -69,18 +69,18 @@ impl NodeReporter {
     }
 
     /// Records the size of a Workload API response. The agent is not told if the client rejects it.
-    pub fn record_response_size(&self, uid: u32, bytes: usize) {
+    pub fn record_response_size(&self, quota_key: &str, bytes: usize) {
         if bytes <= GRPC_DEFAULT_BYTES_MAX {
             return;
         }
         let problem = format!(
-            "a workload of uid {uid} gets {bytes} bytes of X.509-SVIDs and bundles, but gRPC clients accept \
+            "a workload of {quota_key} gets {bytes} bytes of X.509-SVIDs and bundles, but gRPC clients accept \
              {GRPC_DEFAULT_BYTES_MAX} by default"
         );
         if self.oversized_response.description().is_none() {
             tracing::warn!(code = %code::RESPONSE_TOO_LARGE, "{problem}");
         }
-        self.oversized_response.record(uid, problem);
+        self.oversized_response.record(quota_key, problem);
     }
 
     /// Reads the time in a heartbeat, and queues a report if one is due. Ignores other messages.
@@ -164,14 +164,14 @@ mod tests {
         assert_eq!(beat(false), None);
         assert_eq!(beat(true), Some(vec![]));
         clock.advance(Duration::from_secs(1));
-        reporter.record_response_size(7, GRPC_DEFAULT_BYTES_MAX);
+        reporter.record_response_size("uid 7", GRPC_DEFAULT_BYTES_MAX);
         assert_eq!(beat(true), None);
 
         let (log, _guard) = mintmark_runtime::testing::CapturedLog::start();
         clock.advance(Duration::from_secs(60));
-        attestor.record(7, "the bus is down".to_owned());
+        attestor.record("uid 7", "the bus is down".to_owned());
         storage.send_replace(Some("the disk is full".to_owned()));
-        reporter.record_response_size(7, GRPC_DEFAULT_BYTES_MAX + 1);
+        reporter.record_response_size("uid 7", GRPC_DEFAULT_BYTES_MAX + 1);
         assert_eq!(
             beat(true),
             Some(vec![Clock, Attestor, Storage, ResponseSize])

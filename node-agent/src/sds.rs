@@ -61,7 +61,7 @@ impl SecretDiscoveryService for SdsService {
     ) -> Result<Response<Self::StreamSecretsStream>, Status> {
         let (_, extensions, requests) = request.into_parts();
         let caller = self.fetcher.local_api.attest_caller(&extensions).await?;
-        let slot = self.fetcher.local_api.streams.open(caller.uid())?;
+        let slot = self.fetcher.local_api.streams.open(&caller.quota_key())?;
         let exchange = SdsStream::new(self.fetcher.clone(), caller, slot, Arc::clone(&self.names));
         Ok(Response::new(exchange.run(requests)))
     }
@@ -73,7 +73,7 @@ impl SecretDiscoveryService for SdsService {
         let (_, extensions, request) = request.into_parts();
         secrets::check_type(&request.type_url)?;
         let caller = self.fetcher.local_api.attest_caller(&extensions).await?;
-        let slot = self.fetcher.local_api.streams.open(caller.uid())?;
+        let slot = self.fetcher.local_api.streams.open(&caller.quota_key())?;
         let wanted = RequestedSecrets::new(request.resource_names);
         let envoy = EnvoyFeatures::from_node(request.node.as_ref());
         let mut exchange =

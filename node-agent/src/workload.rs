@@ -17,9 +17,9 @@ use self::attestor::{
     AttestError, AttestationSlot, AttestedPod, AttestedProcess, AttestorDependency, ContainerName,
     PodNotAttested, PodReference, UnreadableSelector, WorkloadAttestor,
 };
-use self::control_groups::strip_uid_separators;
+use self::control_groups::{hyphenate_uid, strip_uid_separators};
 use self::recent_problem::RecentProblem;
-use self::slots::{SLOTS_PER_USER, Slots};
+use self::slots::{SLOTS_PER_QUOTA, Slots};
 
 mod account_names;
 pub mod attestor;
@@ -28,6 +28,7 @@ pub mod docker;
 pub mod executable;
 pub mod k8s;
 pub mod path_lookup;
+pub(crate) mod pod_quotas;
 pub mod procfs;
 pub mod recent_problem;
 pub mod registry;
@@ -54,8 +55,8 @@ type Findings = Vec<Result<AttestedProcess, AttestError>>;
 #[derive(Clone, Debug)]
 pub struct WorkloadAttestors {
     attestors: Arc<Vec<Box<dyn WorkloadAttestor>>>,
-    process_slots: Arc<Slots>,
-    user_slots: Arc<Slots>,
+    process_slots: Arc<Slots<u32>>,
+    quota_slots: Arc<Slots<String>>,
     pub recent_problem: Arc<RecentProblem>,
 }
 
@@ -66,21 +67,41 @@ impl WorkloadAttestors {
         Self {
             attestors: Arc::new(attestors),
             process_slots: Slots::new(1),
-            user_slots: Slots::new(SLOTS_PER_USER),
+            quota_slots: Slots::new(SLOTS_PER_QUOTA),
             recent_problem: Arc::default(),
         }
     }
 
-    /// Acquires the per-process slot first, and then a per-user slot. A process that makes the attestors hang therefore
-    /// occupies only one of its user's slots.
-    async fn turn(&self, uid: u32, pid: u32) -> Result<AttestationSlot, AttestError> {
+    /// Charges a process to its pod, if it has one. The socket's owner takes precedence, because a process can exit
+    /// before its cgroups are read, and leave the connection to a child.
+    pub async fn assign_pod_quota(&self, peer: &mut UnixPeer) {
+        let mut pod = peer.socket_pod_uid.as_deref().map(strip_uid_separators);
+        for attestor in self.attestors.iter() {
+            if pod.is_none()
+                && let Some(pid) = peer.pid
+            {
+                pod = attestor.pod_of(pid).await.filter(|_| peer.is_alive());
+            }
+        }
+        peer.quota_pod_uid = pod.map(|digits| hyphenate_uid(&digits).into());
+    }
+
+    /// Acquires the per-process permit first. A process that makes the attestors hang therefore occupies only one slot
+    /// of its pod or user.
+    async fn acquire_slot(
+        &self,
+        peer: &UnixPeer,
+        pid: u32,
+    ) -> Result<AttestationSlot, AttestError> {
         let waiting = async {
             let process = self.process_slots.acquire(pid).await;
-            let user = self.user_slots.acquire(uid).await;
-            AttestationSlot::new(process.into_iter().chain(user).collect())
+            let quota = self.quota_slots.acquire(peer.quota_key()).await;
+            AttestationSlot::new(process.into_iter().chain(quota).collect())
         };
-        let turn = tokio::time::timeout(SLOT_WAIT_TIMEOUT, waiting).await;
-        turn.map_err(|_| AttestError::Busy)
+        let slot = tokio::time::timeout(SLOT_WAIT_TIMEOUT, waiting).await;
+        let mut slot = slot.map_err(|_| AttestError::Busy)?;
+        slot.quota_key = Some(peer.quota_key());
+        Ok(slot)
     }
 
     /// Attests the process behind a connection.
@@ -109,7 +130,7 @@ impl WorkloadAttestors {
         }
         let can_stop =
             |found: &AttestedProcess| may_use_socket(peer, found) && is_sufficient(found);
-        let attested = Box::pin(self.look(pid, Some(peer.uid), earlier, &can_stop)).await;
+        let attested = Box::pin(self.look(pid, Some(peer), earlier, &can_stop)).await;
         // This check is the only proof that `pid` referred to the same process throughout.
         if !peer.is_alive() {
             return Err(AttestError::ProcessExited);
@@ -159,11 +180,11 @@ impl WorkloadAttestors {
         self.look(pid, None, None, &|_| false).await
     }
 
-    /// Runs the attestors until they finish or the result is sufficient. `caller_uid` is `None` for diagnostics.
+    /// Runs the attestors until they finish or the result is sufficient. `caller` is `None` for diagnostics.
     async fn look(
         &self,
         pid: u32,
-        caller_uid: Option<u32>,
+        caller: Option<&UnixPeer>,
         earlier: Option<&AttestedProcess>,
         is_sufficient: IsSufficient<'_>,
     ) -> Result<AttestedProcess, AttestError> {
@@ -184,7 +205,7 @@ impl WorkloadAttestors {
         };
         tokio::select! {
             biased;
-            () = self.run_attestors(pid, caller_uid, &findings) => {}
+            () = self.run_attestors(pid, caller, &findings) => {}
             _ = tokio::time::timeout(ATTESTATION_TIMEOUT, sufficient) => {}
         }
         self.combine(&findings.borrow(), earlier)
@@ -194,11 +215,11 @@ impl WorkloadAttestors {
     async fn run_attestors(
         &self,
         pid: u32,
-        caller_uid: Option<u32>,
+        caller: Option<&UnixPeer>,
         findings: &watch::Sender<Findings>,
     ) {
-        let slot = match caller_uid {
-            Some(uid) => self.turn(uid, pid).await,
+        let slot = match caller {
+            Some(peer) => self.acquire_slot(peer, pid).await,
             None => Ok(AttestationSlot::default()),
         };
         let slot = match slot {

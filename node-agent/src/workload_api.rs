@@ -75,7 +75,7 @@ impl WorkloadApi {
 
     async fn begin(&self, extensions: &Extensions) -> Result<(AttestedCaller, StreamSlot), Status> {
         let caller = self.local_api.attest_caller(extensions).await?;
-        let slot = self.local_api.streams.open(caller.uid())?;
+        let slot = self.local_api.streams.open(&caller.quota_key())?;
         Ok((caller, slot))
     }
 }

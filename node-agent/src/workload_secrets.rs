@@ -142,14 +142,14 @@ impl SecretFetcher {
 
     /// Rate-limits secret releases, because each release creates a permanent audit event.
     fn count_release(&self, caller: &AttestedCaller) -> Result<(), Status> {
-        let uid = caller.uid();
+        let owner = caller.quota_key();
         let taken = self
             .local_api
             .token_rate_limiter
-            .try_acquire(&uid.to_string(), 1);
+            .try_acquire(&format!("secrets of {owner}"), 1);
         taken.map_err(|wait| {
             let wait = wait.as_secs_f64();
-            let text = format!("secret rate limit exceeded for uid {uid}; wait {wait:.1} s");
+            let text = format!("secret rate limit exceeded for {owner}; wait {wait:.1} s");
             grpc_status::status_with_code(Code::ResourceExhausted, code::TOO_MANY_TOKENS, &text)
         })
     }
@@ -222,7 +222,7 @@ impl WorkloadSecrets for WorkloadSecretsService {
         let (_, extensions, message) = request.into_parts();
         let (fetcher, name) = (self.0.clone(), message.name);
         let mut caller = fetcher.local_api.attest_caller(&extensions).await?;
-        let slot = fetcher.local_api.streams.open(caller.uid())?;
+        let slot = fetcher.local_api.streams.open(&caller.quota_key())?;
         let mut entries = fetcher.current_entry_ids(&caller)?;
         // If the request fails immediately, return the error without opening a stream.
         let first = fetcher.fetch(&mut caller, &name, None).await?;

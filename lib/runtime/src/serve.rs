@@ -48,11 +48,11 @@ impl ConnectionInfo {
         !self.peer_certificates.is_empty() || self.peer.unix().is_some()
     }
 
-    /// Returns the key for rate limiting: the certificate's name, the UID, or the IP address.
+    /// Returns the key for rate limiting: the certificate's name, the pod or user, or the IP address.
     #[must_use]
     pub fn rate_limit_key(&self) -> String {
         match (&self.peer, self.peer_certificates.first()) {
-            (ConnectionPeer::Unix(peer), _) => format!("uid {}", peer.uid),
+            (ConnectionPeer::Unix(peer), _) => peer.quota_key(),
             (ConnectionPeer::Tcp(_), Some(certificate)) => {
                 admission::uri_or_serial(certificate).into()
             }

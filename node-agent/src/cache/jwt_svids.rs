@@ -7,7 +7,7 @@
 //!   authority is withdrawn.
 //! - Concurrent callers share one request.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
 use mintmark_identity::{clock::Timestamp, entry::EntryId, svid::jwt::Audience};
 use mintmark_runtime::caller_log::CallerLogLimiter;
@@ -39,6 +39,19 @@ struct Inner {
     tokens: BTreeMap<JwtSvidKey, CachedToken>,
     fetching: BTreeMap<JwtSvidKey, Arc<tokio::sync::Mutex<()>>>,
     uses: u64,
+}
+
+impl Inner {
+    /// Returns the least recently used token among the entries with the most tokens, so that a workload with many
+    /// audiences cannot evict the tokens that others need during an outage.
+    fn eviction_candidate(&self) -> Option<JwtSvidKey> {
+        let tokens: Vec<_> = self.tokens.iter().collect();
+        tokens
+            .chunk_by(|(a, _), (b, _)| a.0 == b.0)
+            .flat_map(|of_entry| of_entry.iter().map(move |token| (of_entry.len(), token)))
+            .min_by_key(|(count, (_, cached))| (Reverse(*count), cached.used))
+            .map(|(_, (key, _))| JwtSvidKey::clone(key))
+    }
 }
 
 /// The token cache. Clones share state.
@@ -190,8 +203,7 @@ impl JwtSvidCache {
             };
             inner.tokens.insert(key, cached);
             while inner.tokens.len() > self.limit {
-                let least = inner.tokens.iter().min_by_key(|(_, cached)| cached.used);
-                let Some(least) = least.map(|(key, _)| key.clone()) else {
+                let Some(least) = inner.eviction_candidate() else {
                     break;
                 };
                 inner.tokens.remove(&least);

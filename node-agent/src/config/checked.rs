@@ -57,17 +57,17 @@ pub enum CacheKeyLocation {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Maximum open streams per user.
+    /// Maximum open streams per pod or user.
     pub streams_per_uid: usize,
     /// Connections to the public socket.
     pub connections: usize,
-    /// Maximum connections per user.
+    /// Maximum connections per pod or user.
     pub connections_per_uid: usize,
     /// X.509-SVIDs cached without an open stream.
     pub x509_svids: usize,
     /// Cached JWT-SVIDs.
     pub jwt_svids: usize,
-    /// New JWT-SVIDs per second, per user.
+    /// New JWT-SVIDs per second, per pod or user.
     pub jwt_svids_per_second_per_uid: u32,
     /// Maximum open streams per broker.
     pub streams_per_broker: usize,

@@ -164,15 +164,19 @@ impl LocalApiState {
         tracing::debug!(%peer, missing = found.unreadable.len(), unchecked = found.unchecked.len(), "attested");
         match found.carried_over.first() {
             Some(gap) if !found.is_provisional => {
-                attestors.recent_problem.record(peer.uid, gap.to_string());
+                attestors
+                    .recent_problem
+                    .record(&peer.quota_key(), gap.to_string());
                 if self
                     .caller_log_limiter
-                    .may_log_deduplicated(&peer.uid.to_string(), "carried over")
+                    .may_log_deduplicated(&peer.quota_key(), "carried over")
                 {
                     tracing::warn!(%peer, problem = %gap, "an open stream keeps its last selectors");
                 }
             }
-            None if found.unchecked.is_empty() => attestors.recent_problem.resolve(peer.uid),
+            None if found.unchecked.is_empty() => {
+                attestors.recent_problem.resolve(&peer.quota_key())
+            }
             _ => {}
         }
         Ok(found)
@@ -196,7 +200,7 @@ impl LocalApiState {
         let status = self.not_attested(&caller.peer, &cause);
         self.workload_attestors
             .recent_problem
-            .record(caller.uid(), cause);
+            .record(&caller.quota_key(), cause);
         Err(status)
     }
 
@@ -204,7 +208,7 @@ impl LocalApiState {
         self.metrics.attestations_failed.inc();
         if self
             .caller_log_limiter
-            .may_log_deduplicated(&peer.uid.to_string(), "not attested")
+            .may_log_deduplicated(&peer.quota_key(), "not attested")
         {
             tracing::info!(%peer, %error, code = %code::CALLER_NOT_ATTESTED, "not attested");
         }

@@ -213,11 +213,11 @@ impl RepresentedWorkload {
     }
 
     /// Returns the key for token rate limiting. It ensures that a workload cannot exhaust the quota of other workloads
-    /// behind the same broker, or its user's Workload API quota.
+    /// behind the same broker, or its own Workload API quota.
     pub(super) fn jwt_rate_limit_key(&self) -> String {
         let broker = &self.permission.spiffe_id;
         match &self.workload {
-            ResolvedWorkload::Process(process) => format!("{broker} for uid {}", process.uid),
+            ResolvedWorkload::Process(process) => format!("{broker} for {}", process.quota_key()),
             ResolvedWorkload::Pod(pod) => format!("{broker} for {pod}"),
         }
     }
@@ -238,6 +238,7 @@ impl LocalApiState {
         let mut workload = ResolvedWorkload::resolve(reference, &broker.peer, disk).await?;
         let process = match &mut workload {
             ResolvedWorkload::Process(peer) => {
+                self.workload_attestors.assign_pod_quota(peer).await;
                 let attested = self.attest_process(peer, None, Wait::UntilDecided).await;
                 attested.map_err(process_not_attested)?
             }

@@ -1,4 +1,4 @@
-//! Limits the number of open streams per user or broker.
+//! Limits the number of open streams per pod, user or broker.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::{code, grpc_status};
 
-/// Counts open streams per user or broker, so that no single client can starve the others.
+/// Counts open streams per pod, user or broker, so that no single client can starve the others.
 #[derive(Clone, Debug)]
 pub struct StreamLimiter {
     open: Arc<Mutex<BTreeMap<String, usize>>>,
@@ -27,19 +27,11 @@ impl StreamLimiter {
         }
     }
 
-    /// Reserves a stream slot for a user.
-    ///
-    /// # Errors
-    /// Returns `ResourceExhausted` if the user is at the limit.
-    pub fn open(&self, uid: u32) -> Result<StreamSlot, Status> {
-        self.open_for_owner(&format!("uid {uid}"))
-    }
-
     /// Reserves a stream slot for a named owner.
     ///
     /// # Errors
-    /// See [`Self::open`].
-    pub fn open_for_owner(&self, owner: &str) -> Result<StreamSlot, Status> {
+    /// Returns `ResourceExhausted` if the owner is at the limit.
+    pub fn open(&self, owner: &str) -> Result<StreamSlot, Status> {
         let mut open = self.open.lock();
         let count = open.entry(owner.to_owned()).or_insert(0);
         if *count >= self.max_streams_per_owner {

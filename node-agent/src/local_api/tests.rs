@@ -31,17 +31,17 @@ mod outages;
 fn one_user_cannot_take_the_streams_of_another() {
     let counted = Gauge::default();
     let streams = StreamLimiter::new(2, counted.clone());
-    let first = streams.open(1).unwrap();
-    let _second = streams.open(1).unwrap();
-    let refused = streams.open(1).unwrap_err();
+    let first = streams.open("uid 1").unwrap();
+    let _second = streams.open("uid 1").unwrap();
+    let refused = streams.open("uid 1").unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     assert_eq!(
         grpc_status::mintmark_error_code(&refused).unwrap(),
         "MM-2006"
     );
-    let other = streams.open(2).unwrap();
+    let other = streams.open("uid 2").unwrap();
     drop(first);
-    let _again = streams.open(1).unwrap();
+    let _again = streams.open("uid 1").unwrap();
     drop(other);
     assert_eq!((streams.count(), counted.get()), (2, 2));
 }
@@ -183,7 +183,7 @@ impl Scene {
     async fn stream(&self) -> MessageStream<(Vec<String>, usize)> {
         let peer = UnixPeer::new(Some(1), 7, 7, Arc::new(self.process.clone()));
         let caller = self.surface.attest(&peer).await.unwrap();
-        let slot = self.surface.streams.open(7).unwrap();
+        let slot = self.surface.streams.open("uid 7").unwrap();
         self.surface.stream_messages(caller, slot, Serials)
     }
 

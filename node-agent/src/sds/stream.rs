@@ -179,11 +179,10 @@ impl SdsStream {
         }
         if let Some(error) = &request.error_detail {
             self.local_api.metrics.sds_nacks.inc();
-            let uid = self.caller.uid().to_string();
             if self
                 .local_api
                 .caller_log_limiter
-                .may_log_deduplicated(&uid, "refused secret")
+                .may_log_deduplicated(&self.caller.quota_key(), "refused secret")
             {
                 let reason: String = error.message.chars().take(500).collect();
                 tracing::warn!(code = error.code, reason, "Envoy rejected a secret");
@@ -404,7 +403,11 @@ impl SdsStream {
             return Ok(secret.clone());
         }
         let uid = self.caller.uid();
-        if self.local_api.caller_log_limiter.may_log(&uid.to_string()) {
+        if self
+            .local_api
+            .caller_log_limiter
+            .may_log(&self.caller.quota_key())
+        {
             let resource: String = name.chars().take(100).collect();
             tracing::info!(uid, resource, "withdrawing a secret from Envoy");
         }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::{
     attestor::AttestedProcess,
     procfs::ProcessInfo,
-    slots::{SLOTS_PER_USER, Slots},
+    slots::{SLOTS_PER_QUOTA, Slots},
     unix::SELECTOR_KIND,
 };
 
@@ -48,7 +48,8 @@ impl IdRole {
 pub(super) struct AccountNames {
     disk: Arc<dyn Disk>,
     process_info: Arc<dyn ProcessInfo>,
-    slots: Arc<Slots>,
+    /// By quota key, which is `None` for diagnostics.
+    slots: Arc<Slots<Option<String>>>,
     /// The last name of each ID, by database. It cannot grow beyond the accounts that exist.
     seen: Mutex<BTreeMap<(&'static str, u32), String>>,
 }
@@ -58,14 +59,14 @@ impl AccountNames {
         Self {
             disk,
             process_info,
-            slots: Slots::new(SLOTS_PER_USER),
+            slots: Slots::new(SLOTS_PER_QUOTA),
             seen: Mutex::default(),
         }
     }
 
     /// Returns a user's primary group, if it can be determined.
     pub(super) async fn primary_group(&self, uid: u32) -> Option<u32> {
-        let account = self.query(uid, move |info| info.user(uid)).await;
+        let account = self.query(None, move |info| info.user(uid)).await;
         Some(account.ok()??.gid)
     }
 
@@ -75,6 +76,7 @@ impl AccountNames {
         found: &mut AttestedProcess,
         uid: u32,
         ids: &[(IdRole, u32)],
+        quota_key: Option<String>,
     ) {
         let gids: Vec<u32> = ids
             .iter()
@@ -82,7 +84,7 @@ impl AccountNames {
             .map(|(_, gid)| *gid)
             .collect();
         let both = self
-            .query(uid, move |info| {
+            .query(quota_key, move |info| {
                 Ok((info.user(uid), info.group_names(&gids)))
             })
             .await;
@@ -134,12 +136,12 @@ impl AccountNames {
 
     async fn query<T: Send + 'static>(
         &self,
-        uid: u32,
+        quota_key: Option<String>,
         lookup: impl FnOnce(&dyn ProcessInfo) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let process_info = Arc::clone(&self.process_info);
         let query = async move {
-            let slot = self.slots.acquire(uid).await;
+            let slot = self.slots.acquire(quota_key).await;
             let work = move || {
                 // A lookup cannot be cancelled, so it keeps its slot after the timeout.
                 let _slot = slot;

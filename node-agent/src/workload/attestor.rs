@@ -167,9 +167,9 @@ pub enum AttestError {
         "the socket belongs to another pod, not the caller's: each pod must mount its own volume"
     )]
     SocketOfOtherPod,
-    /// Other attestations of this process or its user are still running.
+    /// Other attestations of this process, or of its pod or user, are still running.
     #[error(
-        "timed out attesting the calling process: other processes of the same user are being attested"
+        "timed out attesting the calling process: other processes of the same pod or user are being attested"
     )]
     Busy,
     /// The process is in a PID namespace that the agent cannot see.
@@ -245,23 +245,32 @@ pub enum PodNotAttested {
     Unavailable(String),
 }
 
-/// Permits that limit concurrent attestations per process and per user. Blocking work holds the permits until it
-/// finishes, even if the caller has disconnected. An attestor releases them before it waits for anything else.
+/// The permission to run one attestation. The default is for diagnostics, and has no limits.
+///
+/// Blocking work holds the slot until it finishes, even if the caller has disconnected. An attestor releases it before
+/// it waits for anything else.
 #[derive(Clone, Default, Debug)]
-pub struct AttestationSlot(Option<Arc<Vec<OwnedSemaphorePermit>>>);
+pub struct AttestationSlot {
+    permits: Option<Arc<Vec<OwnedSemaphorePermit>>>,
+    /// The pod or user that is charged for the work.
+    pub(super) quota_key: Option<String>,
+}
 
 impl AttestationSlot {
     /// Wraps the acquired permits.
     #[must_use]
     pub fn new(permits: Vec<OwnedSemaphorePermit>) -> Self {
-        Self(Some(Arc::new(permits)))
+        Self {
+            permits: Some(Arc::new(permits)),
+            ..Self::default()
+        }
     }
 
     /// Returns true if a process is waiting for the result, in which case attestors should wait for pending
     /// information. Diagnostics report only what is currently known.
     #[must_use]
     pub fn has_waiting_caller(&self) -> bool {
-        self.0.is_some()
+        self.permits.is_some()
     }
 }
 
@@ -320,6 +329,12 @@ pub trait WorkloadAttestor: Send + Sync + fmt::Debug {
         let mut pending = AttestedProcess::default();
         pending.add_unchecked(self.kind(), "the attestor has not responded");
         pending
+    }
+
+    /// Returns the UID of a process's pod without separators. It must not wait for any dependency.
+    async fn pod_of(&self, pid: u32) -> Option<String> {
+        let _ = pid;
+        None
     }
 
     /// Attests a pod using data no older than `max_cache_age`. Returns `None` if this attestor does not handle pods.

@@ -155,6 +155,18 @@ pub fn strip_uid_separators(uid: &str) -> String {
     uid.chars().filter(|c| !matches!(c, '-' | '_')).collect()
 }
 
+/// Formats the digits of a pod UID as Kubernetes prints them.
+pub(super) fn hyphenate_uid(digits: &str) -> String {
+    let mut uid = String::new();
+    for (index, digit) in digits.chars().enumerate() {
+        if matches!(index, 8 | 12 | 16 | 20) {
+            uid.push('-');
+        }
+        uid.push(digit);
+    }
+    uid
+}
+
 /// Extracts the ID from a container's cgroup name: `ID`, `docker-ID.scope` or `…:cri-containerd:ID`. Ignores the
 /// similarly named cgroup of the conmon monitor.
 fn container(name: &str) -> Option<&str> {

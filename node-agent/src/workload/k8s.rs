@@ -188,6 +188,10 @@ impl WorkloadAttestor for K8sAttestor {
         Ok(attested)
     }
 
+    async fn pod_of(&self, pid: u32) -> Option<String> {
+        self.place(pid).await.ok()??.pod
+    }
+
     async fn attest_pod(
         &self,
         pod: &PodReference,

@@ -13,8 +13,8 @@ const REPORTED_FOR: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub struct RecentProblem {
     reported_for: Duration,
-    /// The time of the last failure, the affected user, and the description.
-    last: Mutex<Option<(Instant, u32, String)>>,
+    /// The time of the last failure, the affected pod or user, and the description.
+    last: Mutex<Option<(Instant, String, String)>>,
 }
 
 impl Default for RecentProblem {
@@ -32,15 +32,15 @@ impl RecentProblem {
         }
     }
 
-    pub fn record(&self, uid: u32, description: String) {
-        *self.last.lock() = Some((Instant::now(), uid, description));
+    pub fn record(&self, quota_key: &str, description: String) {
+        *self.last.lock() = Some((Instant::now(), quota_key.to_owned(), description));
     }
 
-    /// Forgets the failure if it affected this user, who has now been attested completely.
-    pub fn resolve(&self, uid: u32) {
+    /// Forgets the failure if it affected this pod or user, which has now been attested completely.
+    pub fn resolve(&self, quota_key: &str) {
         self.last
             .lock()
-            .take_if(|(_, affected, _)| *affected == uid);
+            .take_if(|(_, affected, _)| affected.as_str() == quota_key);
     }
 
     #[must_use]

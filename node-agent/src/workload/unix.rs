@@ -53,7 +53,7 @@ impl Default for UnixOptions {
 pub struct UnixAttestor {
     disk: Arc<dyn Disk>,
     names: Arc<AccountNames>,
-    looker: ProcessInspector,
+    inspector: ProcessInspector,
 }
 
 #[derive(Clone, Debug)]
@@ -78,7 +78,7 @@ impl UnixAttestor {
                 Arc::clone(&process_info),
             )),
             disk,
-            looker: ProcessInspector {
+            inspector: ProcessInspector {
                 process_info,
                 options,
                 hashes: Arc::default(),
@@ -87,9 +87,11 @@ impl UnixAttestor {
         }
     }
 
-    async fn with_names(&self, found: UnixFindings) -> AttestedProcess {
+    async fn with_names(&self, found: UnixFindings, quota_key: Option<String>) -> AttestedProcess {
         let mut all = AttestedProcess::default();
-        self.names.add_to(&mut all, found.uid, &found.ids).await;
+        self.names
+            .add_to(&mut all, found.uid, &found.ids, quota_key)
+            .await;
         all.merge(found.process);
         all
     }
@@ -106,17 +108,18 @@ impl WorkloadAttestor for UnixAttestor {
         pid: u32,
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError> {
-        let looker = self.looker.clone();
+        let inspector = self.inspector.clone();
         let unreadable = |error: &io::Error| AttestError::Unreadable {
             pid,
             reason: reason(error),
         };
+        let quota_key = attestation_slot.quota_key.clone();
         let look = move || {
-            let _turn = attestation_slot;
-            looker.look(pid)
+            let _slot = attestation_slot;
+            inspector.look(pid)
         };
         match self.disk.run(look).await {
-            Ok(Ok(found)) => Ok(self.with_names(found).await),
+            Ok(Ok(found)) => Ok(self.with_names(found, quota_key).await),
             Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
                 Err(AttestError::ProcessExited)
             }
@@ -125,15 +128,15 @@ impl WorkloadAttestor for UnixAttestor {
     }
 
     async fn attest_provisionally(&self, pid: u32) -> AttestedProcess {
-        let looker = self.looker.clone();
-        let mut found = match self.disk.run(move || looker.credentials(pid)).await {
+        let inspector = self.inspector.clone();
+        let mut found = match self.disk.run(move || inspector.credentials(pid)).await {
             Ok(Ok(found)) => found,
             Ok(Err(error)) | Err(error) => return nothing_checked(&error),
         };
         for key in ["user", "group", "supplementary_group"] {
             found.unchecked(key, "the lookup of the process has not finished");
         }
-        if self.looker.options.discover_path {
+        if self.inspector.options.discover_path {
             for key in ["path", "sha256"] {
                 found.unchecked(
                     key,
@@ -145,13 +148,13 @@ impl WorkloadAttestor for UnixAttestor {
     }
 
     async fn describe_user(&self, uid: u32) -> AttestedProcess {
-        let (looker, gid) = (self.looker.clone(), self.names.primary_group(uid).await);
+        let (inspector, gid) = (self.inspector.clone(), self.names.primary_group(uid).await);
         match self
             .disk
-            .run(move || looker.id_selectors(uid, gid, &[]))
+            .run(move || inspector.id_selectors(uid, gid, &[]))
             .await
         {
-            Ok(Ok(found)) => self.with_names(found).await,
+            Ok(Ok(found)) => self.with_names(found, None).await,
             Ok(Err(error)) | Err(error) => nothing_checked(&error),
         }
     }

@@ -211,13 +211,12 @@ fn hand_out(
     })
 }
 
-/// An issuer with a per-user rate limit. The limit is needed because each new token creates a permanent audit event,
-/// and one user must not starve others.
+/// An issuer with a rate limit per pod or user, because each new token creates a permanent audit event,
+/// and one caller must not starve others.
 #[derive(Debug)]
 struct RateLimitedIssuer<'a> {
     issuer: &'a dyn SvidIssuer,
     token_rate_limiter: &'a RateLimiter,
-    uid: u32,
     /// The rate limit key for new tokens.
     quota_holder: String,
 }
@@ -227,7 +226,6 @@ impl<'a> RateLimitedIssuer<'a> {
         Self {
             issuer: local_api.issuer.as_ref(),
             token_rate_limiter: &local_api.token_rate_limiter,
-            uid: caller.uid(),
             quota_holder: caller.jwt_rate_limit_key(),
         }
     }
@@ -285,10 +283,7 @@ fn no_token(
             &text,
         );
     }
-    if local_api
-        .caller_log_limiter
-        .may_log(&issuer.uid.to_string())
-    {
+    if local_api.caller_log_limiter.may_log(&issuer.quota_holder) {
         tracing::warn!(%error, %spiffe_id, %entry_id, "no JWT-SVID issued");
     }
     local_api.explain_clock(grpc_status::svid_not_ready(&text))

@@ -66,7 +66,7 @@ async fn exchange_token(
     };
     let exchange = TokenExchange::parse(&form)?;
     let mut caller = local_api.attest_caller(&parts.extensions).await?;
-    let _slot = local_api.streams.open(caller.uid())?;
+    let _slot = local_api.streams.open(&caller.quota_key())?;
     if !jwt::can_delegate(&exchange.person, &local_api.cache.current()) {
         let text = "subject_token is not the SPIFFE ID of a person in this trust domain";
         return Err(TokenError::invalid_request(text));

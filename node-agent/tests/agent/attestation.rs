@@ -239,11 +239,17 @@ async fn what_takes_long_for_one_user_keeps_no_other_waiting() {
     let pids = std::iter::repeat_n(1, 10).chain(2..10);
     let slow: Vec<_> = pids.map(|pid| peer(pid, 1)).collect();
     let other = peer(100, 2);
+    let mut pod_of_same_user = peer(101, 1);
+    pod_of_same_user.quota_pod_uid = Some("web".into());
+    let others = futures_util::future::try_join(
+        workloads.attest_peer(&other),
+        workloads.attest_peer(&pod_of_same_user),
+    );
     let many = futures_util::future::join_all(slow.iter().map(|slow| workloads.attest_peer(slow)));
     tokio::select! {
         biased;
         _ = many => panic!("nothing can be found out about it"),
-        found = workloads.attest_peer(&other) => assert!(found.is_ok()),
+        found = others => assert!(!found.unwrap().1.is_provisional),
     }
     assert_eq!(
         looks.load(Ordering::SeqCst),

@@ -55,6 +55,8 @@ enum PeerIdentity {
     Certified(Box<str>),
     /// A local process with this UID.
     Local(u32),
+    /// A local process in the pod with this UID.
+    Pod(Arc<str>),
 }
 
 /// A group of connections that shares a quota.
@@ -76,6 +78,8 @@ enum QuotaHolder {
     Identity(Box<str>),
     /// A local user.
     User(u32),
+    /// A pod, which has the same limits as a user.
+    Pod(Arc<str>),
     /// The local users of one range.
     UserRange(u32),
     /// Any other connection.
@@ -99,7 +103,7 @@ impl QuotaHolder {
             Self::Strangers => "no_certificate",
             Self::StrangersFrom(_) => "address",
             Self::Identity(_) => "identity",
-            Self::User(_) => "user",
+            Self::User(_) | Self::Pod(_) => "user",
             Self::UserRange(_) => "user_range",
             Self::Stranger(_) | Self::Connection(_) => "connection",
         }
@@ -120,7 +124,7 @@ impl QuotaHolder {
                 client.min(all / 16),
             ),
             Self::Identity(_) => (limits.max_connections_per_identity, client),
-            Self::User(_) => (limits.max_connections_per_uid, client),
+            Self::User(_) | Self::Pod(_) => (limits.max_connections_per_uid, client),
             Self::UserRange(_) => (limits.max_connections.div_ceil(4), all / 4),
             Self::Stranger(_) => (1, limits.max_bytes_per_anonymous_connection),
             Self::Connection(_) => (1, limits.max_request_bytes_per_connection),
@@ -155,6 +159,11 @@ impl PeerIdentity {
             Self::Certified(name) => vec![
                 QuotaHolder::Connection(id),
                 QuotaHolder::Identity(name.clone()),
+                QuotaHolder::All,
+            ],
+            Self::Pod(uid) => vec![
+                QuotaHolder::Connection(id),
+                QuotaHolder::Pod(Arc::clone(uid)),
                 QuotaHolder::All,
             ],
             Self::Local(uid) => {
@@ -290,7 +299,10 @@ impl ConnectionAdmission {
         expects_tls_handshake: bool,
     ) -> Option<ConnectionSlot> {
         let standing = match peer {
-            ConnectionPeer::Unix(peer) => PeerIdentity::Local(peer.uid),
+            ConnectionPeer::Unix(peer) => match &peer.quota_pod_uid {
+                Some(uid) => PeerIdentity::Pod(Arc::clone(uid)),
+                None => PeerIdentity::Local(peer.uid),
+            },
             ConnectionPeer::Tcp(address) if expects_tls_handshake => {
                 PeerIdentity::Newcomer(rate_limit_address(address.ip()))
             }

@@ -36,6 +36,8 @@ pub struct UnixPeer {
     pub gid: u32,
     /// For a per-pod socket, the UID of the pod. Set by the per-pod socket listener.
     pub socket_pod_uid: Option<Arc<str>>,
+    /// The UID of the pod whose quotas apply instead of the user's. It grants no identity.
+    pub quota_pod_uid: Option<Arc<str>>,
     liveness: Arc<dyn ProcessLiveness>,
 }
 
@@ -48,7 +50,17 @@ impl UnixPeer {
             uid,
             gid,
             socket_pod_uid: None,
+            quota_pod_uid: None,
             liveness,
+        }
+    }
+
+    /// Names the pod or user whose limits apply. Unrelated pods often share a user ID, and one pod can use many.
+    #[must_use]
+    pub fn quota_key(&self) -> String {
+        match &self.quota_pod_uid {
+            Some(pod) => format!("pod {pod}"),
+            None => format!("uid {}", self.uid),
         }
     }
 

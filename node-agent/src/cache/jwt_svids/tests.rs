@@ -225,3 +225,21 @@ async fn tokens_go_with_their_entry_authority_issuer_time_and_agent() {
         assert!(tokens.is_empty());
     }
 }
+
+#[tokio::test]
+async fn a_workload_with_many_audiences_evicts_only_its_own_tokens() {
+    let (tokens, fake) = (JwtSvidCache::new(3), Fake::new());
+    get(&tokens, &fake, &["a"], 100).await.unwrap();
+    let busy = CachedEntry {
+        entry: Arc::new(entry("busy", "/busy", &["unix:uid:1"])),
+        ..held()
+    };
+    for number in 0..5 {
+        let audience = Audience::new(vec![format!("service-{number}")]).unwrap();
+        tokens
+            .get(&fake, &busy, &audience, || at_second(100))
+            .await
+            .unwrap();
+    }
+    assert_eq!(get(&tokens, &fake, &["a"], 100).await.unwrap(), "t1");
+}

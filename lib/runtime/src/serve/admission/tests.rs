@@ -122,6 +122,23 @@ fn places_are_kept_for_clients_with_a_certificate() {
 }
 
 #[test]
+fn a_pod_has_one_quota_regardless_of_its_user_ids() {
+    let admission = admission(ConnectionLimits {
+        max_connections_per_uid: 1,
+        ..small()
+    });
+    let admit = |pod: &str, uid| {
+        let mut peer = MemoryProcess::new(1, uid, uid).peer();
+        peer.quota_pod_uid = Some(pod.into());
+        admission.admit(&ConnectionPeer::Unix(peer), false)
+    };
+    let _first = admit("a", 1337).unwrap();
+    assert!(admit("a", 1338).is_none());
+    assert!(admit("b", 1337).is_some());
+    assert!(admission.admit(&local(1337), false).is_some());
+}
+
+#[test]
 fn freed_places_leave_no_trace() {
     let admission = admission(small());
     let certificate = TestCa::new().certificate("agent");
