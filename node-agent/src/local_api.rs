@@ -352,6 +352,9 @@ impl<R: MessageRenderer> StateFollower<R> {
 
     async fn next(&mut self) -> Result<R::Message, Status> {
         loop {
+            self.local_api
+                .complete_attestation(&mut self.caller)
+                .await?;
             match self.look()? {
                 RenderOutcome::Nothing => self.changed(None).await?,
                 RenderOutcome::Waiting(until) => self.changed(Some(until)).await?,
@@ -374,6 +377,10 @@ impl<R: MessageRenderer> StateFollower<R> {
     /// Renders the current state.
     fn look(&mut self) -> Result<RenderOutcome<R::Message>, Status> {
         let state = self.changes.read(self.caller.watched_selectors());
+        // An entry that arrived just now must not end the stream. `recheck_caller` runs its lookup.
+        if self.caller.is_incomplete(&state) {
+            return Ok(RenderOutcome::Nothing);
+        }
         let mut identities = self.local_api.identities_for(&state, &self.caller)?;
         if self.render.needs_svids() {
             identities = self

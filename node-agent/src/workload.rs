@@ -18,6 +18,7 @@ use self::attestor::{
     PodNotAttested, PodReference, UnreadableSelector, WorkloadAttestor,
 };
 use self::control_groups::{hyphenate_uid, strip_uid_separators};
+use self::lookups::Lookups;
 use self::recent_problem::RecentProblem;
 use self::slots::{SLOTS_PER_QUOTA, Slots};
 
@@ -27,6 +28,7 @@ pub mod control_groups;
 pub mod docker;
 pub mod executable;
 pub mod k8s;
+pub mod lookups;
 pub mod path_lookup;
 pub(crate) mod pod_quotas;
 pub mod procfs;
@@ -110,7 +112,8 @@ impl WorkloadAttestors {
     /// Fails if the process has exited or is not visible, if it fails the consistency checks, or if an error leaves it
     /// with no selectors.
     pub async fn attest_peer(&self, peer: &UnixPeer) -> Result<AttestedProcess, AttestError> {
-        self.attest_peer_until(peer, None, &|_| false).await
+        self.attest_peer_until(peer, None, &Lookups::new(), &|_| false)
+            .await
     }
 
     /// Attests a process, and takes the selectors that cannot be checked from its `earlier` attestation. After
@@ -122,6 +125,7 @@ impl WorkloadAttestors {
         &self,
         peer: &UnixPeer,
         earlier: Option<&AttestedProcess>,
+        unneeded: &Lookups,
         is_sufficient: IsSufficient<'_>,
     ) -> Result<AttestedProcess, AttestError> {
         let pid = peer.pid.ok_or(AttestError::OtherPidNamespace)?;
@@ -130,7 +134,7 @@ impl WorkloadAttestors {
         }
         let can_stop =
             |found: &AttestedProcess| may_use_socket(peer, found) && is_sufficient(found);
-        let attested = Box::pin(self.look(pid, Some(peer), earlier, &can_stop)).await;
+        let attested = Box::pin(self.look(pid, Some(peer), earlier, unneeded, &can_stop)).await;
         // This check is the only proof that `pid` referred to the same process throughout.
         if !peer.is_alive() {
             return Err(AttestError::ProcessExited);
@@ -177,7 +181,8 @@ impl WorkloadAttestors {
     /// # Errors
     /// As for `Self::attest_peer`.
     pub async fn attest_pid(&self, pid: u32) -> Result<AttestedProcess, AttestError> {
-        self.look(pid, None, None, &|_| false).await
+        self.look(pid, None, None, &Lookups::new(), &|_| false)
+            .await
     }
 
     /// Runs the attestors until they finish or the result is sufficient. `caller` is `None` for diagnostics.
@@ -186,6 +191,7 @@ impl WorkloadAttestors {
         pid: u32,
         caller: Option<&UnixPeer>,
         earlier: Option<&AttestedProcess>,
+        unneeded: &Lookups,
         is_sufficient: IsSufficient<'_>,
     ) -> Result<AttestedProcess, AttestError> {
         let mut provisional = Findings::new();
@@ -205,7 +211,7 @@ impl WorkloadAttestors {
         };
         tokio::select! {
             biased;
-            () = self.run_attestors(pid, caller, &findings) => {}
+            () = self.run_attestors(pid, caller, unneeded, &findings) => {}
             _ = tokio::time::timeout(ATTESTATION_TIMEOUT, sufficient) => {}
         }
         self.combine(&findings.borrow(), earlier)
@@ -216,13 +222,14 @@ impl WorkloadAttestors {
         &self,
         pid: u32,
         caller: Option<&UnixPeer>,
+        unneeded: &Lookups,
         findings: &watch::Sender<Findings>,
     ) {
         let slot = match caller {
             Some(peer) => self.acquire_slot(peer, pid).await,
             None => Ok(AttestationSlot::default()),
         };
-        let slot = match slot {
+        let mut slot = match slot {
             Ok(slot) => slot,
             Err(busy) => {
                 return findings.send_modify(|all| {
@@ -232,6 +239,7 @@ impl WorkloadAttestors {
                 });
             }
         };
+        slot.unneeded.clone_from(unneeded);
         let mut running = Vec::new();
         for (index, attestor) in self.attestors.iter().enumerate() {
             let attesting = attestor.attest(pid, slot.clone());

@@ -106,6 +106,7 @@ impl SecretFetcher {
     ) -> Result<(), Status> {
         let mut changes = self.local_api.cache.subscribe(caller.watched_selectors());
         loop {
+            self.local_api.complete_attestation(caller).await?;
             changes.read(caller.watched_selectors());
             match self.current_entry_ids(caller) {
                 Ok(now) if entries.iter().all(|id| now.contains(id)) => {}
@@ -123,9 +124,7 @@ impl SecretFetcher {
 
     /// Returns the entries that currently match the process.
     async fn entry_ids(&self, caller: &mut AttestedCaller) -> Result<Vec<EntryId>, Status> {
-        if caller.is_stale() {
-            self.local_api.reattest_caller(caller).await?;
-        }
+        self.local_api.refresh_attestation(caller).await?;
         self.current_entry_ids(caller)
     }
 

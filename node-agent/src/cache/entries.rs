@@ -14,6 +14,7 @@ use mintmark_identity::{
 use rpds::RedBlackTreeMapSync;
 
 use super::index::EntryIndex;
+use crate::workload::lookups::{Lookup, Lookups};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CachedEntry {
@@ -57,6 +58,7 @@ pub struct CachedEntries {
     /// selector is chosen, because thousands of entries may share a namespace or a group.
     by_selector: EntryIndex<Selector>,
     by_expiry: EntryIndex<Timestamp>,
+    by_lookup: EntryIndex<Lookup>,
 }
 
 impl CachedEntries {
@@ -99,6 +101,9 @@ impl CachedEntries {
         if let Some(rarest) = selectors.min_by_key(|one| self.by_selector.count(one)) {
             self.by_selector.insert(rarest, &entry.id);
         }
+        for lookup in entry.selectors.iter().filter_map(Lookup::for_selector) {
+            self.by_lookup.insert(&lookup, &entry.id);
+        }
         if let Some(expires_at) = &entry.expires_at {
             self.by_expiry.insert(expires_at, &entry.id);
         }
@@ -132,11 +137,31 @@ impl CachedEntries {
         };
         for selector in &held.entry.selectors {
             self.by_selector.remove(selector, id);
+            if let Some(lookup) = Lookup::for_selector(selector) {
+                self.by_lookup.remove(&lookup, id);
+            }
         }
         if let Some(expires_at) = &held.entry.expires_at {
             self.by_expiry.remove(expires_at, id);
         }
         self.by_id.remove_mut(id)
+    }
+
+    /// Returns the lookups that no entry's selectors need.
+    #[must_use]
+    pub fn unneeded_lookups(&self) -> Lookups {
+        Lookup::ALL
+            .into_iter()
+            .filter(|lookup| self.by_lookup.count(lookup) == 0)
+            .collect()
+    }
+
+    /// Returns true if an entry needs one of these lookups.
+    #[must_use]
+    pub fn need_any(&self, lookups: &Lookups) -> bool {
+        lookups
+            .iter()
+            .any(|lookup| self.by_lookup.count(lookup) > 0)
     }
 
     /// Returns the candidate entries that must be compared with these selectors.

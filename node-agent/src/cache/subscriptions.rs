@@ -83,6 +83,8 @@ impl Subscriptions {
             || before.denial != after.denial
             || before.is_confirmed != after.is_confirmed
             || before.position.is_some() != after.position.is_some()
+            // Streams lack the selectors that would show whether the new entry matches.
+            || after.entries.need_any(&before.entries.unneeded_lookups())
             // The clock was set back, so expired entries may be valid again.
             || to < from;
         if affects_all {

@@ -40,6 +40,11 @@ impl AttestedCaller {
         predicate(&self.process) || represented.is_some_and(|one| predicate(&one.process))
     }
 
+    /// Returns true if an entry needs a lookup that the attestation skipped.
+    pub(super) fn is_incomplete(&self, state: &AgentState) -> bool {
+        self.any_process(|one| state.entries.need_any(&one.skipped))
+    }
+
     /// Returns true if earlier selectors are in use only because a push could not wait for an attestor.
     fn is_check_deferred(&self) -> bool {
         self.any_process(|one| one.is_provisional && !one.carried_over.is_empty())
@@ -78,9 +83,32 @@ impl LocalApiState {
     pub async fn reattest_caller(&self, caller: &mut AttestedCaller) -> Result<(), Status> {
         // Otherwise, each change in a burst would wait for the same slow attestor.
         if caller.any_process(|one| one.is_provisional) && !caller.is_stale() {
-            return Ok(());
+            return self.complete_attestation(caller).await;
         }
         self.reattest(caller, Wait::Briefly).await
+    }
+
+    /// Attests a caller again if its attestation is stale or incomplete.
+    ///
+    /// # Errors
+    /// See [`Self::attest_caller`].
+    pub async fn refresh_attestation(&self, caller: &mut AttestedCaller) -> Result<(), Status> {
+        if caller.is_stale() || caller.is_incomplete(&self.cache.current()) {
+            self.reattest(caller, Wait::Briefly).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the selectors that the caller did not need at first. A stream must call this before it evaluates a change,
+    /// or an entry that starts to use them would appear to be withdrawn.
+    ///
+    /// # Errors
+    /// See [`Self::attest_caller`].
+    pub async fn complete_attestation(&self, caller: &mut AttestedCaller) -> Result<(), Status> {
+        if caller.is_incomplete(&self.cache.current()) {
+            Box::pin(self.reattest(caller, Wait::Briefly)).await?;
+        }
+        Ok(())
     }
 
     /// Completes an attestation that a dependency prevented, and never returns if there is none. An idle stream must
@@ -89,6 +117,9 @@ impl LocalApiState {
     /// # Errors
     /// See [`Self::attest_caller`].
     pub async fn recheck_caller(&self, caller: &mut AttestedCaller) -> Result<(), Status> {
+        if caller.is_incomplete(&self.cache.current()) {
+            return self.complete_attestation(caller).await;
+        }
         let wait = if caller.is_check_deferred() {
             Wait::ForAll
         } else {
@@ -158,9 +189,15 @@ impl LocalApiState {
             }
         };
         let attestors = &self.workload_attestors;
-        let found = attestors
-            .attest_peer_until(peer, earlier, &is_sufficient)
-            .await?;
+        let found = loop {
+            let unneeded = self.cache.current().entries.unneeded_lookups();
+            let found = attestors
+                .attest_peer_until(peer, earlier, &unneeded, &is_sufficient)
+                .await?;
+            if !self.cache.current().entries.need_any(&found.skipped) {
+                break found;
+            }
+        };
         tracing::debug!(%peer, missing = found.unreadable.len(), unchecked = found.unchecked.len(), "attested");
         match found.carried_over.first() {
             Some(gap) if !found.is_provisional => {
@@ -188,6 +225,14 @@ impl LocalApiState {
         state: &AgentState,
         caller: &AttestedCaller,
     ) -> Result<(), Status> {
+        if caller.is_incomplete(state) {
+            let cause = "a new entry needs selectors that have not been checked yet: retry";
+            return Err(grpc_status::status_with_code(
+                Code::Unavailable,
+                code::CALLER_NOT_ATTESTED,
+                cause,
+            ));
+        }
         let cause = match &caller.represents {
             Some(represented) => represented.find_undecided(state, caller, self.now()),
             None => find_undecided(state, &caller.process, self.now(), |held| {

@@ -136,6 +136,9 @@ impl SdsStream {
         self.asked = Some((requested_secrets, envoy));
         let deadline = tokio::time::Instant::now() + FIRST_MESSAGE_TIMEOUT;
         loop {
+            self.local_api
+                .complete_attestation(&mut self.caller)
+                .await?;
             let identities = self
                 .local_api
                 .identities_for(&self.local_api.cache.current(), &self.caller)?;
@@ -219,6 +222,9 @@ impl SdsStream {
         let Some((wanted, envoy)) = self.asked.clone() else {
             return Ok(None);
         };
+        self.local_api
+            .complete_attestation(&mut self.caller)
+            .await?;
         self.refresh_workload_secrets(&wanted).await;
         if !self.differs(&wanted, envoy)? {
             return Ok(None);

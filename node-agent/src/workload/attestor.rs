@@ -9,7 +9,12 @@ use async_trait::async_trait;
 use mintmark_identity::selector::{Selector, Selectors};
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
-use super::{control_groups::ControlGroups, path_lookup::Inode, procfs::ProcessIds};
+use super::{
+    control_groups::ControlGroups,
+    lookups::{Lookup, Lookups},
+    path_lookup::Inode,
+    procfs::ProcessIds,
+};
 
 /// How long a process keeps the selectors of an account or container that is no longer listed. Without a limit, a
 /// process that survives the deletion would get renewals forever.
@@ -27,9 +32,13 @@ impl UncheckedSelectors {
     /// Returns true if a selector or a narrower scope is within this scope.
     #[must_use]
     pub fn covers(&self, selector: &str) -> bool {
-        let rest = selector.strip_prefix(self.scope.as_str());
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+        is_in_scope(selector, &self.scope)
     }
+}
+
+pub(super) fn is_in_scope(selector: &str, scope: &str) -> bool {
+    let rest = selector.strip_prefix(scope);
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
 impl fmt::Display for UncheckedSelectors {
@@ -64,6 +73,8 @@ pub struct AttestedProcess {
     pub selectors: Selectors,
     pub unreadable: Vec<UnreadableSelector>,
     pub unchecked: Vec<UncheckedSelectors>,
+    /// The lookups that no entry needed. The result is incomplete as soon as one does.
+    pub skipped: Lookups,
     /// The scopes whose selectors come from an earlier attestation, because they could not be checked now.
     pub carried_over: Vec<UncheckedSelectors>,
     /// When a dependency first omitted the process's account or container, by scope.
@@ -74,6 +85,15 @@ pub struct AttestedProcess {
 }
 
 impl AttestedProcess {
+    /// Returns the result of an attestor that skipped its only lookup.
+    #[must_use]
+    pub fn skipping(lookup: Lookup) -> Self {
+        Self {
+            skipped: [lookup].into(),
+            ..Self::default()
+        }
+    }
+
     /// Adds the selector `kind:name:value`.
     pub fn add(&mut self, kind: &str, name: &str, value: &str) {
         match Selector::new(kind, format!("{name}:{value}")) {
@@ -107,6 +127,7 @@ impl AttestedProcess {
         self.selectors.extend(other.selectors);
         self.unreadable.extend(other.unreadable);
         self.unchecked.extend(other.unchecked);
+        self.skipped.extend(other.skipped);
         self.unlisted_since.extend(other.unlisted_since);
         self.is_provisional |= other.is_provisional;
     }
@@ -133,12 +154,22 @@ impl AttestedProcess {
             let known = earlier.selectors.iter();
             self.selectors
                 .extend(known.filter(|one| gap.covers(one.as_str())).cloned());
-            if earlier.unchecked.iter().any(|one| one.covers(&gap.scope)) {
+            let never_checked: Vec<_> = earlier
+                .skipped
+                .iter()
+                .flat_map(|lookup| lookup.scopes())
+                .map(|scope| UncheckedSelectors {
+                    scope: (*scope).to_owned(),
+                    reason: gap.reason.clone(),
+                })
+                .chain(earlier.unchecked.iter().cloned())
+                .collect();
+            if never_checked.iter().any(|one| one.covers(&gap.scope)) {
                 self.unchecked.push(gap);
             } else {
-                let unknown = earlier.unchecked.iter();
+                let unknown = never_checked.into_iter();
                 self.unchecked
-                    .extend(unknown.filter(|one| gap.covers(&one.scope)).cloned());
+                    .extend(unknown.filter(|one| gap.covers(&one.scope)));
                 self.carried_over.push(gap);
             }
         }
@@ -254,6 +285,8 @@ pub struct AttestationSlot {
     permits: Option<Arc<Vec<OwnedSemaphorePermit>>>,
     /// The pod or user that is charged for the work.
     pub(super) quota_key: Option<String>,
+    /// The lookups that attestors should skip.
+    pub(super) unneeded: Lookups,
 }
 
 impl AttestationSlot {

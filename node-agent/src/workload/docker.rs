@@ -21,6 +21,7 @@ use super::{
         WorkloadAttestor,
     },
     control_groups::ControlGroups,
+    lookups::Lookup,
     procfs::ProcessInfo,
 };
 
@@ -242,6 +243,9 @@ impl WorkloadAttestor for DockerAttestor {
         pid: u32,
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError> {
+        if attestation_slot.unneeded.contains(&Lookup::DockerContainer) {
+            return Ok(AttestedProcess::skipping(Lookup::DockerContainer));
+        }
         let waits = attestation_slot.has_waiting_caller();
         drop(attestation_slot);
         let mut attested = AttestedProcess::default();

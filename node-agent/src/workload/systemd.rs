@@ -15,6 +15,7 @@ use super::attestor::{
     AttestError, AttestationSlot, AttestedProcess, AttestorDependency, DependencyProblem,
     WorkloadAttestor,
 };
+use super::lookups::Lookup;
 
 mod bus;
 
@@ -166,6 +167,9 @@ impl WorkloadAttestor for SystemdAttestor {
         pid: u32,
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError> {
+        if attestation_slot.unneeded.contains(&Lookup::SystemdUnit) {
+            return Ok(AttestedProcess::skipping(Lookup::SystemdUnit));
+        }
         drop(attestation_slot);
         // systemd interprets PID 0 as the caller, and would return the agent's own unit.
         if pid == 0 {

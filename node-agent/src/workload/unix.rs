@@ -18,6 +18,7 @@ use super::{
         AttestError, AttestationSlot, AttestedProcess, ProcessFingerprint, WorkloadAttestor,
     },
     executable::{Executable, ExecutablePaths, NoExecutablePath},
+    lookups::{Lookup, Lookups},
     procfs::{FileId, ProcessInfo},
 };
 
@@ -114,11 +115,17 @@ impl WorkloadAttestor for UnixAttestor {
             reason: reason(error),
         };
         let quota_key = attestation_slot.quota_key.clone();
+        let skips_names = attestation_slot.unneeded.contains(&Lookup::AccountNames);
         let look = move || {
-            let _slot = attestation_slot;
-            inspector.look(pid)
+            // Moves the whole slot into the closure, so that its permits are held until the work ends.
+            let slot = attestation_slot;
+            inspector.look(pid, &slot.unneeded)
         };
         match self.disk.run(look).await {
+            Ok(Ok(mut found)) if skips_names => {
+                found.process.skipped.insert(Lookup::AccountNames);
+                Ok(found.process)
+            }
             Ok(Ok(found)) => Ok(self.with_names(found, quota_key).await),
             Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
                 Err(AttestError::ProcessExited)
@@ -206,10 +213,10 @@ impl UnixFindings {
 }
 
 impl ProcessInspector {
-    fn look(&self, pid: u32) -> io::Result<UnixFindings> {
+    fn look(&self, pid: u32, unneeded: &Lookups) -> io::Result<UnixFindings> {
         let mut found = self.credentials(pid)?;
         if self.options.discover_path {
-            self.executable(pid, &mut found)?;
+            self.executable(pid, unneeded, &mut found)?;
         }
         let before = found.process.fingerprint.as_ref().map(|one| &one.ids);
         if before != Some(&self.process_info.ids(pid)?) {
@@ -274,7 +281,12 @@ impl ProcessInspector {
         Ok(found)
     }
 
-    fn executable(&self, pid: u32, unix_findings: &mut UnixFindings) -> io::Result<()> {
+    fn executable(
+        &self,
+        pid: u32,
+        unneeded: &Lookups,
+        unix_findings: &mut UnixFindings,
+    ) -> io::Result<()> {
         let program = match self.process_info.executable(pid) {
             Ok(program) => program,
             Err(error) => {
@@ -294,9 +306,13 @@ impl ProcessInspector {
             Err(NoExecutablePath::Unreadable(error)) => unix_findings.failed("path", &error),
             Err(error) => unix_findings.missing("path", &error.to_string()),
         }
-        match self.hash(pid, &program) {
-            Ok(hash) => unix_findings.add("sha256", &hash),
-            Err(error) => unix_findings.failed("sha256", &error),
+        if unneeded.contains(&Lookup::ExecutableHash) {
+            unix_findings.process.skipped.insert(Lookup::ExecutableHash);
+        } else {
+            match self.hash(pid, &program) {
+                Ok(hash) => unix_findings.add("sha256", &hash),
+                Err(error) => unix_findings.failed("sha256", &error),
+            }
         }
         let now = self.process_info.executable(pid)?.location;
         let is_same =

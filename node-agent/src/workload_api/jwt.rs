@@ -99,9 +99,7 @@ pub async fn fetch_jwt_svids(
         .iter()
         .map(|identity| one(local_api, &issuer, identity, &jwt_svid_query.audience));
     let tokens = try_join_all(tokens).await?;
-    if caller.is_stale() {
-        local_api.reattest_caller(&mut caller).await?;
-    }
+    local_api.refresh_attestation(&mut caller).await?;
     // There are no further await points, so the checks below hold when the response is returned.
     let state = local_api.cache.current();
     let now = local_api.identities_for(&state, &caller)?;
@@ -176,9 +174,7 @@ async fn hand_out_now(
     identity: &WorkloadIdentity,
     token: IssuedToken,
 ) -> Result<Jwtsvid, Status> {
-    if caller.is_stale() {
-        local_api.reattest_caller(caller).await?;
-    }
+    local_api.refresh_attestation(caller).await?;
     let state = local_api.cache.current();
     let now = local_api.identities_for(&state, caller)?;
     if !is_still_held(&now, identity) {

@@ -8,6 +8,7 @@ use node_agent::{
     workload::{
         WorkloadAttestors,
         executable::Executable,
+        lookups::{Lookup, Lookups},
         path_lookup::{Device, ResolvedPath},
         procfs::{FileId, OverflowIds, ProcessIds, ProcessInfo},
         unix::{UnixAttestor, UnixOptions},
@@ -91,7 +92,7 @@ async fn a_user_name_outlasts_an_outage_unless_the_process_changes() {
     let first = attestors.attest_peer(&peer).await.unwrap();
     let keeps_name = async || {
         let again = attestors
-            .attest_peer_until(&peer, Some(&first), &|_| true)
+            .attest_peer_until(&peer, Some(&first), &Lookups::new(), &|_| true)
             .await;
         again
             .unwrap()
@@ -150,6 +151,35 @@ async fn a_deleted_accounts_process_loses_a_name_that_another_account_has_taken(
     let successor = attestors.describe_user(my_uid() + 1).await;
     assert!(successor.selectors.contains(&name));
     *node.database.lock().await = Database::Empty;
-    let again = attestors.attest_peer_until(&peer, Some(&first), &|_| false);
+    let unneeded = Lookups::new();
+    let again = attestors.attest_peer_until(&peer, Some(&first), &unneeded, &|_| false);
     assert!(!again.await.unwrap().selectors.contains(&name));
+}
+
+#[tokio::test]
+async fn a_skipped_lookup_that_later_fails_is_unchecked_instead_of_absent() {
+    let (node, attestors) = node();
+    let peer = UnixPeer::from_pid(std::process::id()).unwrap();
+    let (all, none) = (Lookups::from(Lookup::ALL), Lookups::new());
+    let hanging = node.database.lock().await;
+    let first = attestors.attest_peer_until(&peer, None, &all, &|_| false);
+    let first = first.await.unwrap();
+    assert!(!first.unchecked.iter().any(|gap| gap.covers("unix:user")));
+    drop(hanging);
+    *node.database.lock().await = Database::Failing;
+    let again = attestors.attest_peer_until(&peer, Some(&first), &none, &|_| false);
+    let again = again.await.unwrap();
+    assert!(again.unchecked.iter().any(|gap| gap.covers("unix:user")));
+}
+
+#[tokio::test]
+async fn a_waiting_sds_stream_is_served_by_the_first_entry_that_needs_a_lookup() {
+    let (bed, (_node, attestors)) = (Bed::new().await, node());
+    let agent = Agent::start_with_attestors(bed.host(), bed.config.clone(), attestors);
+    let mut agent = agent.await.unwrap();
+    within(agent.wait_until_ready()).await.unwrap();
+    let mut envoy = Envoy::open(&bed, request(&["default"])).await;
+    bed.world
+        .put_entry(entry_for("web", "/web", &["unix:user:web"]));
+    assert_eq!(envoy.next().await.unwrap().resources.len(), 1);
 }

@@ -133,6 +133,12 @@ impl Site {
             format!(
                 "entry create --parent-id {alias} --spiffe-id {alias}/web --selector unix:uid:{uid}"
             ),
+            // The agent reads executables and accounts only if some entry needs them.
+            format!(
+                "entry create --parent-id {alias} --spiffe-id {alias}/other --selector unix:uid:64999 \
+                 --selector unix:user:other --selector unix:sha256:{:064}",
+                0
+            ),
         ] {
             cluster.run_json_until_success(None, &Vec::from_iter(create.split(' ')));
         }
