@@ -19,6 +19,8 @@ api_objects! {
         pub service_account_name: String,
         pub containers: Vec<Container>,
         pub init_containers: Vec<Container>,
+        pub ephemeral_containers: Vec<Container>,
+        pub termination_grace_period_seconds: i64,
         pub volumes: Vec<Volume>,
     }
 

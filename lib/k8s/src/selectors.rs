@@ -36,14 +36,41 @@ impl HasImage for ContainerStatus {
 
 impl Pod {
     /// Returns the selectors of a process in this container, or only the pod-level ones for `None`. Images come from
-    /// the status.
+    /// the status, plus the tags in the spec.
     pub fn selectors(&self, container: Option<&ContainerStatus>) -> SelectorValues {
-        let status = &self.status;
-        self.selectors_with(
-            &status.container_statuses,
-            &status.init_container_statuses,
-            container,
-        )
+        let (regular, init) = (
+            &self.status.container_statuses,
+            &self.status.init_container_statuses,
+        );
+        let mut found = self.selectors_with(regular, init, container);
+        let statuses = container
+            .into_iter()
+            .map(|one| ("container-image", one))
+            .chain(regular.iter().map(|one| ("pod-image", one)))
+            .chain(init.iter().map(|one| ("pod-init-image", one)));
+        found.extend(
+            statuses.filter_map(|(name, one)| Some((name, self.spec_tag(one)?.to_owned()))),
+        );
+        found
+    }
+
+    /// Returns a container's image as the spec names it, if the runtime reports another tag of that repository. The spec
+    /// can change while the old image still runs, so it is no evidence for a digest or another repository.
+    fn spec_tag(&self, status: &ContainerStatus) -> Option<&str> {
+        let mut containers = self
+            .spec
+            .containers
+            .iter()
+            .chain(&self.spec.init_containers);
+        let image = containers
+            .find(|one| one.name == status.name)?
+            .image
+            .as_str();
+        let is_same_repository = status
+            .image_references()
+            .into_iter()
+            .any(|reported| !reported.is_empty() && repository(reported) == repository(image));
+        (is_same_repository && image != status.image && !image.contains('@')).then_some(image)
     }
 
     /// Returns the pod-level selectors of a pod whose containers may not have started. Images come from the spec.
@@ -90,6 +117,20 @@ impl Pod {
     }
 }
 
+/// Strips the tag, the digest and Docker Hub's implicit prefixes from an image reference.
+fn repository(image: &str) -> &str {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    let name = tagged.map_or(name, |(name, _)| name);
+    // Without the prefix, a first component with a dot would name another registry.
+    let on_hub = name.strip_prefix("docker.io/").filter(|path| {
+        path.split_once('/')
+            .is_none_or(|(owner, _)| !owner.contains('.'))
+    });
+    let name = on_hub.unwrap_or(name);
+    name.strip_prefix("library/").unwrap_or(name)
+}
+
 /// Builds selectors, skipping empty and invalid values, since they cannot appear in any entry.
 pub fn to_selectors(kind: &str, values: SelectorValues) -> impl Iterator<Item = Selector> {
     values
@@ -106,6 +147,28 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_image_in_the_spec_matches_only_as_a_tag_of_the_running_repository() {
+        for (spec, running, matches) in [
+            ("example.org/web:1.4", "example.org/web:1.4-rc2", true),
+            ("nginx", "docker.io/library/nginx:latest", true),
+            ("example.org:5000/web", "example.org:5000/other", false),
+            ("example.org/web:1", "docker.io/example.org/web:1", false),
+            ("example.org/web@sha256:00", "example.org/web:1", false),
+        ] {
+            let pod = json!({
+                "spec": {"containers": [{"name": "web", "image": spec}]},
+                "status": {"containerStatuses": [{"name": "web", "image": running}]},
+            });
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let found = pod.selectors(pod.status.containers().next());
+            for name in ["container-image", "pod-image"] {
+                assert!(found.contains(&(name, running.to_owned())));
+                assert_eq!(found.contains(&(name, spec.to_owned())), matches, "{spec}");
+            }
+        }
+    }
 
     #[test]
     fn a_pod_has_the_selectors_that_agents_find_but_none_of_single_containers() {

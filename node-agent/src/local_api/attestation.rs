@@ -16,11 +16,17 @@ use super::{
 use crate::{
     cache::state::AgentState,
     code, grpc_status,
-    workload::attestor::{AttestError, AttestedProcess},
+    workload::{
+        attestor::{AttestError, AttestedProcess},
+        k8s::{CONTAINER_WAIT_TIMEOUT, require_listed_container},
+    },
 };
 
 /// The interval between attestations of a caller that waits for a dependency.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval between attestations of a caller that needs its container's status. The kubelet's list has no watch.
+const CONTAINER_STATUS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long an attestation waits for slow attestors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,6 +37,14 @@ pub(super) enum Wait {
     UntilDecided,
     /// Until all attestors finish.
     ForAll,
+}
+
+/// The role of the process that is attested.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Subject {
+    Caller,
+    /// A process that a broker references.
+    Represented,
 }
 
 impl AttestedCaller {
@@ -66,7 +80,9 @@ impl LocalApiState {
 
     pub(super) async fn attest(&self, peer: &UnixPeer) -> Result<AttestedCaller, Status> {
         let looked_at = Instant::now();
-        let process = self.attest_process(peer, None, Wait::UntilDecided).await;
+        let process = self
+            .attest_process(Subject::Caller, peer, None, Wait::UntilDecided)
+            .await;
         Ok(AttestedCaller {
             peer: peer.clone(),
             process: process.map_err(|error| self.not_attested(peer, &error.to_string()))?,
@@ -105,7 +121,9 @@ impl LocalApiState {
     /// # Errors
     /// See [`Self::attest_caller`].
     pub async fn complete_attestation(&self, caller: &mut AttestedCaller) -> Result<(), Status> {
-        if caller.is_incomplete(&self.cache.current()) {
+        let may_have_status =
+            caller.is_stale() && caller.any_process(|one| one.awaits_container_status);
+        if may_have_status || caller.is_incomplete(&self.cache.current()) {
             Box::pin(self.reattest(caller, Wait::Briefly)).await?;
         }
         Ok(())
@@ -149,7 +167,7 @@ impl LocalApiState {
 
     async fn reattest(&self, caller: &mut AttestedCaller, wait: Wait) -> Result<(), Status> {
         let looked_at = Instant::now();
-        let own = self.attest_process(&caller.peer, Some(&caller.process), wait);
+        let own = self.attest_process(Subject::Caller, &caller.peer, Some(&caller.process), wait);
         let represents = caller.represents.as_deref();
         let represented = async move {
             match represents {
@@ -169,6 +187,7 @@ impl LocalApiState {
 
     pub(super) async fn attest_process(
         &self,
+        subject: Subject,
         peer: &UnixPeer,
         earlier: Option<&AttestedProcess>,
         wait: Wait,
@@ -189,14 +208,28 @@ impl LocalApiState {
             }
         };
         let attestors = &self.workload_attestors;
+        let started = Instant::now();
         let found = loop {
+            let mut states = self.cache.watch();
             let unneeded = self.cache.current().entries.unneeded_lookups();
-            let found = attestors
+            let mut found = attestors
                 .attest_peer_until(peer, earlier, &unneeded, &is_sufficient)
                 .await?;
-            if !self.cache.current().entries.need_any(&found.skipped) {
+            if self.cache.current().entries.need_any(&found.skipped) {
+                continue;
+            }
+            if subject == Subject::Represented {
+                require_listed_container(&mut found);
+            }
+            let may_wait = wait == Wait::UntilDecided
+                && found.awaits_container_status
+                && started.elapsed() < CONTAINER_WAIT_TIMEOUT;
+            if !may_wait || is_sufficient(&found) {
                 break found;
             }
+            let entry_arrived =
+                async { while states.changed().await.is_ok() && !is_sufficient(&found) {} };
+            let _ = tokio::time::timeout(CONTAINER_STATUS_INTERVAL, entry_arrived).await;
         };
         tracing::debug!(%peer, missing = found.unreadable.len(), unchecked = found.unchecked.len(), "attested");
         match found.carried_over.first() {

@@ -10,7 +10,8 @@ use mintmark_runtime::{disk::Disk, unix::UnixPeer};
 use tonic::{Code, Status};
 
 use super::{
-    ATTESTATION_AGE_MAX, AttestedCaller, LocalApiState, attestation::Wait,
+    ATTESTATION_AGE_MAX, AttestedCaller, LocalApiState,
+    attestation::{Subject, Wait},
     undecided::find_undecided,
 };
 use crate::{
@@ -140,7 +141,8 @@ impl RepresentedWorkload {
     ) -> Result<AttestedProcess, Status> {
         let mut pod = match &self.workload {
             ResolvedWorkload::Process(peer) => {
-                let attested = local_api.attest_process(peer, Some(&self.process), wait);
+                let attested =
+                    local_api.attest_process(Subject::Represented, peer, Some(&self.process), wait);
                 return attested.await.map_err(process_not_attested);
             }
             ResolvedWorkload::Pod(pod) => pod.clone(),
@@ -239,7 +241,9 @@ impl LocalApiState {
         let process = match &mut workload {
             ResolvedWorkload::Process(peer) => {
                 self.workload_attestors.assign_pod_quota(peer).await;
-                let attested = self.attest_process(peer, None, Wait::UntilDecided).await;
+                let attested = self
+                    .attest_process(Subject::Represented, peer, None, Wait::UntilDecided)
+                    .await;
                 attested.map_err(process_not_attested)?
             }
             ResolvedWorkload::Pod(pod) => attest_pod(pod, &self.workload_attestors).await?,

@@ -25,6 +25,7 @@ use crate::{
     workload::attestor::{AttestError, AttestationSlot, AttestedProcess, WorkloadAttestor},
 };
 
+mod late_selectors;
 mod outages;
 
 #[test]

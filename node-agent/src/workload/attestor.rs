@@ -82,6 +82,8 @@ pub struct AttestedProcess {
     pub fingerprint: Option<Arc<ProcessFingerprint>>,
     /// Whether an attestor had not finished when this result was taken.
     pub is_provisional: bool,
+    /// Whether the kubelet lists the process's pod, but not yet its container.
+    pub awaits_container_status: bool,
 }
 
 impl AttestedProcess {
@@ -130,6 +132,7 @@ impl AttestedProcess {
         self.skipped.extend(other.skipped);
         self.unlisted_since.extend(other.unlisted_since);
         self.is_provisional |= other.is_provisional;
+        self.awaits_container_status |= other.awaits_container_status;
     }
 
     /// Takes the unchecked selectors from an earlier attestation of the same process, unless the process has changed
@@ -286,7 +289,7 @@ pub struct AttestationSlot {
     /// The pod or user that is charged for the work.
     pub(super) quota_key: Option<String>,
     /// The lookups that attestors should skip.
-    pub(super) unneeded: Lookups,
+    pub unneeded: Lookups,
 }
 
 impl AttestationSlot {

@@ -1,8 +1,8 @@
 //! The `k8s` workload attestor, with the default `k8s:…` selectors of SPIRE's attestor. `kubelet` fetches the pod list,
 //! and `pods` interprets it.
 //!
-//! A process outside any pod gets no selectors, and the kubelet is not queried. A container is accepted only if exactly
-//! one pod lists it, and that pod matches the process's cgroups.
+//! A process outside any pod gets no selectors, and the kubelet is not queried. The process's cgroups name its pod and
+//! container. The pod's selectors do not wait for the container's status, which the kubelet can report minutes later.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::{
     kubelet::{KubeletClient, PodListOutcome},
-    pods::ContainerLookupError,
+    pods::{ContainerLookupError, ContainerSelectors},
 };
 use super::{
     attestor::{
@@ -31,7 +31,7 @@ mod pods;
 pub use mintmark_k8s::selectors::SELECTOR_KIND;
 
 /// How long a process waits for the kubelet to list its container, the same as in SPIRE's agent.
-const CONTAINER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CONTAINER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a process waits for a kubelet that fails, so that it learns the cause before its own request times out.
 const KUBELET_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -84,17 +84,25 @@ impl K8sAttestor {
         &self,
         place: &PodContainer,
         waits: bool,
-    ) -> Result<(SelectorValues, Option<DependencyProblem>), MissingReason> {
+    ) -> Result<(ContainerSelectors, Option<DependencyProblem>), MissingReason> {
         let now = Instant::now();
         let end = now.checked_add(CONTAINER_WAIT_TIMEOUT).unwrap_or(now);
         let mut missing = MissingReason::Unlisted;
+        let first_request = self.kubelet.first_request_for(&place.container);
+        let mut request_min = 0;
         loop {
-            let Ok((next, answer)) = timeout_at(end, self.kubelet.pods()).await else {
+            let Ok((next, answer)) = timeout_at(end, self.kubelet.pods_from(request_min)).await
+            else {
                 return Err(missing);
             };
             let is_final = match answer {
-                PodListOutcome::Pods(pods) => match pods.find(place) {
+                PodListOutcome::Pods(pods) => match pods.find(place, first_request) {
                     Ok(Some(found)) => return Ok((found, None)),
+                    // The list may be older than the container, so do not wait for it to expire.
+                    Ok(None) if pods.request < first_request => {
+                        request_min = first_request;
+                        continue;
+                    }
                     Ok(None) => {
                         missing = MissingReason::Unlisted;
                         false
@@ -108,7 +116,9 @@ impl K8sAttestor {
                 } => {
                     // Use the last known list, so that a restart of the kubelet or the API server does not remove
                     // identities.
-                    if let Some(Ok(Some(found))) = last_known_pods.map(|pods| pods.find(place)) {
+                    if let Some(Ok(Some(found))) =
+                        last_known_pods.map(|pods| pods.find(place, first_request))
+                    {
                         return Ok((found, Some(problem)));
                     }
                     missing = MissingReason::Silent(problem);
@@ -120,6 +130,22 @@ impl K8sAttestor {
             }
             sleep_until(next).await;
         }
+    }
+}
+
+/// Withholds the pod's selectors from a process whose container is unknown. A broker could otherwise obtain the pod's
+/// identities with the PID of its sandbox, which the kubelet never lists (BRA-48).
+pub(crate) fn require_listed_container(process: &mut AttestedProcess) {
+    let has_container = process
+        .selectors
+        .iter()
+        .any(|one| one.as_str().starts_with("k8s:container-name:"));
+    if process.awaits_container_status && !has_container {
+        process.selectors.retain(|one| one.kind() != SELECTOR_KIND);
+        process.add_unchecked(
+            SELECTOR_KIND,
+            "the kubelet does not list the process's container: reference the pod instead",
+        );
     }
 }
 
@@ -160,9 +186,18 @@ impl WorkloadAttestor for K8sAttestor {
             return Ok(attested);
         }
         attested.pod.clone_from(&place.pod);
+        let (kubelet, id) = (self.kubelet.name(), &place.container);
         match found {
             Ok((found, outdated)) => {
-                for (name, value) in found {
+                attested.awaits_container_status = !found.pending.is_empty();
+                for scope in found.pending {
+                    let reason = format!(
+                        "{kubelet} does not list container {id} until the pod's postStart hooks and image pulls \
+                         finish; use entries without container or image selectors to avoid the wait"
+                    );
+                    attested.add_unlisted(format!("{SELECTOR_KIND}:{scope}"), reason);
+                }
+                for (name, value) in found.known {
                     attested.add(SELECTOR_KIND, name, &value);
                 }
                 if let Some(problem) = outdated {
@@ -177,11 +212,13 @@ impl WorkloadAttestor for K8sAttestor {
                 attested.add_unreadable(SELECTOR_KIND, unclear.to_string())
             }
             Err(MissingReason::Unlisted) => {
-                let (name, id) = (self.kubelet.name(), &place.container);
                 // A kubelet that has just restarted returns an incomplete list.
                 attested.add_unlisted(
                     SELECTOR_KIND,
-                    format!("{name} does not list container {id} (it may still be starting)"),
+                    format!(
+                        "{kubelet} does not list container {id} (it may still be starting); if this persists in a \
+                         pod that has had an ephemeral container, recreate the pod"
+                    ),
                 );
             }
         }
@@ -215,7 +252,7 @@ impl WorkloadAttestor for K8sAttestor {
 
     async fn describe_container(&self, container: &ContainerName) -> Option<AttestedProcess> {
         let mut described = AttestedProcess::default();
-        let pods = match self.kubelet.pods().await.1 {
+        let pods = match self.kubelet.pods().await {
             PodListOutcome::Pods(pods) => pods,
             PodListOutcome::NoAnswer {
                 problem,
@@ -233,7 +270,7 @@ impl WorkloadAttestor for K8sAttestor {
     }
 
     async fn check_dependency(&self) -> Option<AttestorDependency> {
-        let (_, answer) = self.kubelet.pods().await;
+        let answer = self.kubelet.pods().await;
         let problem = match answer {
             PodListOutcome::Pods(_) => None,
             PodListOutcome::NoAnswer { problem, .. } => Some(problem),

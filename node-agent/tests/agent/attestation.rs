@@ -21,8 +21,10 @@ use node_agent::workload::{
     WorkloadAttestors,
     attestor::{AttestError, AttestationSlot, AttestedProcess, WorkloadAttestor},
     executable::Executable,
+    lookups::Lookup,
     path_lookup::{Device, ResolvedPath},
     procfs::{FileId, OsProcessInfo, OverflowIds, ProcessIds, ProcessInfo},
+    registry::WorkloadOptions,
     unix::{UnixAttestor, UnixOptions},
 };
 use sha2::Digest;
@@ -409,4 +411,20 @@ async fn an_id_that_many_share_in_the_agents_user_namespace_selects_nobody() {
     );
     let missing = found.unreadable.iter().find(|u| u.selector == "unix:uid");
     assert!(missing.unwrap().reason.contains("user namespace"));
+}
+
+#[tokio::test]
+async fn unneeded_lookups_are_skipped() {
+    let options = WorkloadOptions {
+        docker: Some("/nonexistent/engine".into()),
+        systemd: Some("/nonexistent/bus".into()),
+        ..WorkloadOptions::default()
+    };
+    let attestors = WorkloadAttestors::from_options(&Host::os(), &options);
+    let peer = UnixPeer::from_pid(std::process::id()).unwrap();
+    let unneeded = Lookup::ALL.into();
+    let found = attestors.attest_peer_until(&peer, None, &unneeded, &|_| false);
+    let found = found.await.unwrap();
+    assert_eq!((found.skipped, found.unchecked), (unneeded, Vec::new()));
+    assert_eq!(found.selectors.iter().find_map(Lookup::for_selector), None);
 }

@@ -67,7 +67,7 @@ fn scene() -> (Scene, Systemd) {
     (scene, systemd)
 }
 
-fn issue(scene: &Scene, id: &str, selectors: &[&str], from: i64) {
+pub(super) fn issue(scene: &Scene, id: &str, selectors: &[&str], from: i64) {
     let entry = entry(id, "/web", selectors);
     scene.surface.cache.update(|state| {
         state.put_entry(entry.clone(), Some(false), at_second(150));
@@ -75,7 +75,7 @@ fn issue(scene: &Scene, id: &str, selectors: &[&str], from: i64) {
     });
 }
 
-fn delete(scene: &Scene, id: &str) {
+pub(super) fn delete(scene: &Scene, id: &str) {
     let id = EntryId::parse(id).unwrap();
     scene.surface.cache.update(|state| state.remove_entry(&id));
 }

@@ -1,18 +1,20 @@
 //! Fetches the pod list from the kubelet, sharing one request among concurrent and closely spaced callers.
 //!
-//! At most one request is in flight at a time and at most two are sent per second, because the response can be a
-//! megabyte or more on a node with many pods. The last successful response is kept as a fallback.
+//! At most one request is in flight at a time, because the response can be a megabyte or more on a node with many pods.
+//! At most two are sent per second, plus one for each new container. The last successful response is kept as a fallback.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared},
 };
 use http::StatusCode;
-use mintmark_k8s::{KubernetesAccess, KubernetesClient, KubernetesEndpoint, KubernetesError};
+use mintmark_k8s::{
+    KubernetesAccess, KubernetesClient, KubernetesEndpoint, KubernetesError, pod::PodList,
+};
 use mintmark_runtime::{Host, error_text::describe_with_causes, http::client::HttpError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{KUBELET_WAIT_TIMEOUT, pods::Pods};
@@ -22,18 +24,23 @@ use crate::{code, workload::attestor::DependencyProblem};
 const POD_LIST_CACHE_TTL: Duration = Duration::from_millis(500);
 /// How long an unfinished request is reused before a new one replaces it.
 const ABANDONED_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of remembered containers. Forgetting one costs at most one more request.
+const CONTAINERS_MAX: usize = 1_024;
 
 /// A client for this node's kubelet.
 pub struct KubeletClient {
     name: String,
     api: KubernetesClient,
     pending_request: Mutex<Option<PendingRequest>>,
+    /// See [`Self::first_request_for`].
+    first_requests: Mutex<BTreeMap<String, u64>>,
     last: Arc<Mutex<LastAnswer>>,
 }
 
 /// A shared request and its start time.
 #[derive(Clone)]
 struct PendingRequest {
+    number: u64,
     since: Instant,
     answer: Shared<BoxFuture<'static, PodListOutcome>>,
 }
@@ -73,6 +80,7 @@ impl KubeletClient {
             name: format!("the kubelet at {}", kubelet.address),
             api: KubernetesClient::new(host, KubernetesAccess::Direct(kubelet.clone())),
             pending_request: Mutex::default(),
+            first_requests: Mutex::default(),
             last: Arc::default(),
         }
     }
@@ -82,55 +90,75 @@ impl KubeletClient {
         &self.name
     }
 
-    /// Returns the earliest time at which a newer list can be fetched, and a recent pod list.
-    pub async fn pods(&self) -> (Instant, PodListOutcome) {
-        let asked = self.asked(POD_LIST_CACHE_TTL);
-        let next = asked
+    /// Records that a container exists, and returns the number of the first request after it was first recorded.
+    pub fn first_request_for(&self, container: &str) -> u64 {
+        let next = next_number(self.pending_request.lock().as_ref());
+        let mut known = self.first_requests.lock();
+        let first = *known.entry(container.to_owned()).or_insert(next);
+        if known.len() > CONTAINERS_MAX {
+            let oldest = known.values().min().copied();
+            known.retain(|_, request| Some(*request) != oldest);
+        }
+        first
+    }
+
+    /// Returns a recent pod list.
+    pub async fn pods(&self) -> PodListOutcome {
+        self.pods_no_older_than(POD_LIST_CACHE_TTL).await
+    }
+
+    /// Returns the time at which a pod list expires, and that list, from request `number_min` or a later one.
+    pub async fn pods_from(&self, number_min: u64) -> (Instant, PodListOutcome) {
+        let request = self.shared_request(POD_LIST_CACHE_TTL, number_min);
+        let next = request
             .since
             .checked_add(POD_LIST_CACHE_TTL)
-            .unwrap_or(asked.since);
-        (next, asked.answer.await)
+            .unwrap_or(request.since);
+        (next, request.answer.await)
     }
 
     /// Returns a pod list no older than `max_cache_age` or the default cache TTL, whichever is longer.
     pub async fn pods_no_older_than(&self, max_cache_age: Duration) -> PodListOutcome {
-        self.asked(max_cache_age.max(POD_LIST_CACHE_TTL))
+        self.shared_request(max_cache_age.max(POD_LIST_CACHE_TTL), 0)
             .answer
             .await
     }
 
-    fn asked(&self, max_cache_age: Duration) -> PendingRequest {
-        let mut asked = lock(&self.pending_request);
-        let current = asked.as_ref().filter(|asked| {
-            let is_done = asked.answer.peek().is_some();
-            asked.since.elapsed()
-                < if is_done {
-                    max_cache_age
-                } else {
-                    ABANDONED_REQUEST_TIMEOUT
-                }
+    fn shared_request(&self, max_cache_age: Duration, number_min: u64) -> PendingRequest {
+        let mut request = self.pending_request.lock();
+        let current = request.as_ref().filter(|request| {
+            let is_done = request.answer.peek().is_some();
+            request.number >= number_min
+                && request.since.elapsed()
+                    < if is_done {
+                        max_cache_age
+                    } else {
+                        ABANDONED_REQUEST_TIMEOUT
+                    }
         });
         if let Some(current) = current {
             return current.clone();
         }
+        let number = next_number(request.as_ref());
         let new = PendingRequest {
+            number,
             since: Instant::now(),
-            answer: self.ask().boxed().shared(),
+            answer: self.fetch(number).boxed().shared(),
         };
-        asked.insert(new).clone()
+        request.insert(new).clone()
     }
 
-    fn ask(&self) -> impl Future<Output = PodListOutcome> + Send + 'static {
+    fn fetch(&self, number: u64) -> impl Future<Output = PodListOutcome> + Send + 'static {
         let (api, name, last) = (self.api.clone(), self.name.clone(), Arc::clone(&self.last));
         async move {
-            let answer = api.get::<Pods>("/pods").await;
-            let mut last = lock(&last);
+            let answer = api.get::<PodList>("/pods").await;
+            let mut last = last.lock();
             match answer {
                 Ok(pods) => {
                     if last.fails_since.take().is_some() {
                         tracing::info!(name, "the kubelet is reachable again");
                     }
-                    let pods = Arc::new(pods);
+                    let pods = Arc::new(Pods::new(pods, number, last.pods.as_deref()));
                     last.pods = Some(Arc::clone(&pods));
                     PodListOutcome::Pods(pods)
                 }
@@ -154,8 +182,8 @@ impl KubeletClient {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
+fn next_number(last: Option<&PendingRequest>) -> u64 {
+    last.map_or(0, |request| request.number.saturating_add(1))
 }
 
 /// Returns true if the connection failed because of a certificate.

@@ -11,13 +11,16 @@ use futures_util::future::join_all;
 use http::{StatusCode, header::AUTHORIZATION};
 use mintmark_identity::workload_selectors::K8S_SELECTOR_NAMES;
 use mintmark_k8s::testing::FakeKubernetesApi;
-use mintmark_runtime::{testing::MemoryHost, tls::web::CertificateChecks};
+use mintmark_runtime::{
+    testing::{MemoryHost, MemoryProcess},
+    tls::web::CertificateChecks,
+};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     testing::{at_second, put_groups, selector_texts},
-    workload::{attestor::PodKey, procfs::OsProcessInfo},
+    workload::{WorkloadAttestors, attestor::PodKey, procfs::OsProcessInfo},
 };
 
 const UID: &str = "2c48913c-b29f-11e7-9350-020968147796";
@@ -46,7 +49,7 @@ fn pod(uid: &str) -> Value {
             "labels": {"app": "web", "empty": ""},
             "ownerReferences": [{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "0a", "controller": true}],
         },
-        "spec": {"serviceAccountName": "shopper", "nodeName": "node1", "containers": []},
+        "spec": {"serviceAccountName": "shopper", "nodeName": "node1", "containers": [], "ephemeralContainers": [{"name": "debug"}]},
         "status": {
             "phase": "Running",
             "containerStatuses": [container("web", "a"), {"name": "waits", "image": "x", "imageID": ""}],
@@ -413,8 +416,138 @@ async fn those_who_watch_pods_cost_few_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn bra_48_the_process_of_a_pods_sandbox_has_no_selectors() {
-    let node = Node::new(&[pod(UID)]).await;
+    let node = Node::new(&[starting_pod()]).await;
     // The kubelet does not list the sandbox among the containers.
     node.put(PID, UID, "f");
-    assert!(node.refusal(PID).await.contains("does not list"));
+    let mut sandbox = node.attest(PID).await;
+    require_listed_container(&mut sandbox);
+    assert!(sandbox.selectors.is_empty());
+}
+
+/// A pod as the kubelet lists it before its first status update.
+fn starting_pod() -> Value {
+    let mut pod = pod(UID);
+    pod["spec"] = json!({
+        "serviceAccountName": "shopper",
+        "terminationGracePeriodSeconds": 30,
+        "containers": [{"name": "web", "image": "example.org/web:1"}],
+        "initContainers": [{"name": "init", "image": "example.org/init:1"}],
+    });
+    pod["status"] = json!({"phase": "Pending"});
+    pod
+}
+
+fn has_pod_selectors(attested: &AttestedProcess) -> bool {
+    selector_texts(attested).contains(&"k8s:sa:shopper".to_owned())
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_selector_of_a_container_without_a_status_is_correct_or_unchecked() {
+    let mut previous = container("web", "c");
+    previous["imageID"] = "example.org/web@sha256:ff".into();
+    let waiting = json!({"name": "web", "image": "example.org/web:1"});
+    // An init container or sidecar, a container in its hook, and a restarted container.
+    for (letter, status) in [
+        ("b", json!({"phase": "Pending"})),
+        (
+            "a",
+            json!({"phase": "Pending", "containerStatuses": [waiting]}),
+        ),
+        (
+            "a",
+            json!({"phase": "Running", "containerStatuses": [previous]}),
+        ),
+    ] {
+        let mut pod = starting_pod();
+        pod["status"] = status;
+        let node = Node::new(std::slice::from_ref(&pod)).await;
+        node.put(PID, UID, letter);
+        let early = node.attest(PID).await;
+        assert!(has_pod_selectors(&early) && early.awaits_container_status);
+        pod["status"]["containerStatuses"] = json!([container("web", "a")]);
+        pod["status"]["initContainerStatuses"] = json!([container("init", "b")]);
+        node.list(&[pod]);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let late = node.attest(PID).await;
+        assert!(late.unchecked.is_empty() && early.selectors.is_subset(&late.selectors));
+        let is_unchecked = |text: &str| early.unchecked.iter().any(|gap| gap.covers(text));
+        for selector in late.selectors.difference(&early.selectors) {
+            assert!(is_unchecked(selector.as_str()), "{selector}");
+        }
+        assert!(!is_unchecked("k8s:container-name:other") && !is_unchecked("k8s:pod-uid:other"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_containers_share_one_request_and_do_not_wait_for_the_cache_to_expire() {
+    let node = Node::new(&[]).await;
+    node.attestor.check_dependency().await;
+    node.list(&[starting_pod()]);
+    for pid in 100..120 {
+        put_groups(
+            &node.machine,
+            Some(pid),
+            &format!("0::/kubepods/pod{UID}/{pid:064}"),
+        );
+    }
+    let begun = Instant::now();
+    for _ in 0..3 {
+        let all = join_all((100..120).map(|pid| node.attest(pid))).await;
+        assert!(all.iter().all(has_pod_selectors));
+    }
+    assert!(begun.elapsed() < Duration::from_millis(100));
+    // The first caller's request is too early for the others.
+    assert!(node.requests() <= 3, "{}", node.requests());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_from_before_an_ephemeral_container_gives_it_nothing() {
+    for status in [StatusCode::OK, StatusCode::FORBIDDEN] {
+        let node = Node::new(&[starting_pod()]).await;
+        assert!(has_pod_selectors(&node.attest(PID).await));
+        let mut debugged = starting_pod();
+        debugged["spec"]["ephemeralContainers"] = json!([{"name": "debug"}]);
+        node.answer(status, json!({"items": [debugged]}));
+        node.put(7, UID, "e");
+        assert!(node.attest(7).await.selectors.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn selectors_outlast_an_outage_and_the_pods_removal_until_its_grace_period_ends() {
+    let mut terminating = starting_pod();
+    terminating["metadata"]["deletionTimestamp"] = "2026-12-21T09:00:00Z".into();
+    terminating["status"]["containerStatuses"] = json!([container("web", "a")]);
+    for pod in [starting_pod(), terminating] {
+        let node = Node::new(&[pod]).await;
+        let is_served_after = async |seconds| {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            has_pod_selectors(&node.attest(PID).await)
+        };
+        assert!(is_served_after(0).await);
+        node.answer(StatusCode::FORBIDDEN, Value::Null);
+        assert!(is_served_after(100).await);
+        node.list(&[]);
+        assert!(is_served_after(1).await);
+        assert!(is_served_after(30).await);
+        assert!(!is_served_after(3).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_of_one_user_are_charged_to_their_pods() {
+    let node = Node::new(&[]).await;
+    put_groups(&node.machine, Some(7), "0::/system.slice/cron.service");
+    let attestors = WorkloadAttestors::new(vec![Box::new(node.attestor)]);
+    for (pid, socket_owner, expected) in [
+        (PID, None, format!("pod {UID}")),
+        (7, None, "uid 1337".to_owned()),
+        (8, Some(UID), format!("pod {UID}")),
+    ] {
+        let process = MemoryProcess::new(pid, 1337, 1337);
+        let mut peer = process.peer();
+        peer.socket_pod_uid = socket_owner.map(Arc::from);
+        attestors.assign_pod_quota(&mut peer).await;
+        assert_eq!(peer.quota_key(), expected);
+    }
 }
