@@ -30,6 +30,7 @@ pub mod latency;
 pub mod metrics;
 pub mod node_ca;
 pub mod node_network;
+pub mod pod_start;
 pub mod process;
 pub mod raw_signatures;
 pub mod sample_log;
