@@ -5,9 +5,12 @@
 use prost::{Message, Name};
 use prost_types::Any;
 
+#[cfg(feature = "all-protocols")]
 use crate::envoy::extensions::transport_sockets::tls::v3::{Secret, SpiffeCertValidatorConfig};
+#[cfg(feature = "all-protocols")]
 use crate::google::rpc::{ErrorInfo, RetryInfo};
 use crate::spiffe::broker::{KubernetesObjectReference, WorkloadPidReference};
+#[cfg(feature = "all-protocols")]
 use crate::spire::types::PermissionDeniedDetails;
 
 /// Packs a message into an `Any`.
@@ -33,10 +36,14 @@ macro_rules! type_names {
 }
 
 type_names! {
-    Secret = "envoy.extensions.transport_sockets.tls.v3" "Secret";
-    SpiffeCertValidatorConfig = "envoy.extensions.transport_sockets.tls.v3" "SPIFFECertValidatorConfig";
     WorkloadPidReference = "spiffe.broker" "WorkloadPIDReference";
     KubernetesObjectReference = "spiffe.broker" "KubernetesObjectReference";
+}
+
+#[cfg(feature = "all-protocols")]
+type_names! {
+    Secret = "envoy.extensions.transport_sockets.tls.v3" "Secret";
+    SpiffeCertValidatorConfig = "envoy.extensions.transport_sockets.tls.v3" "SPIFFECertValidatorConfig";
     ErrorInfo = "google.rpc" "ErrorInfo";
     RetryInfo = "google.rpc" "RetryInfo";
     PermissionDeniedDetails = "spire.api.types" "PermissionDeniedDetails";

@@ -7,25 +7,44 @@
 //!
 //! The code under `src/gen` is generated from `proto/` by `cargo run -p mintmark-proto --example regenerate`.
 
+#[cfg(feature = "all-protocols")]
 mod actor;
 pub mod any;
 #[cfg(feature = "services")]
+#[cfg_attr(
+    not(feature = "all-protocols"),
+    expect(dead_code, reason = "SPIFFE has no client streams")
+)]
 mod client;
+#[cfg(feature = "all-protocols")]
 pub mod code;
+#[cfg(feature = "all-protocols")]
 pub mod convert;
+#[cfg(feature = "all-protocols")]
 pub mod descriptors;
+#[cfg(feature = "all-protocols")]
 pub mod header;
+#[cfg(feature = "all-protocols")]
 pub mod issuance;
+#[cfg(feature = "all-protocols")]
 pub mod key_binding;
+#[cfg(feature = "all-protocols")]
 pub mod node_health;
+#[cfg(feature = "all-protocols")]
 mod redacted;
+mod redaction;
 #[cfg(feature = "services")]
+#[cfg_attr(
+    not(feature = "all-protocols"),
+    expect(dead_code, reason = "SPIFFE has no client streams")
+)]
 mod server;
 pub mod size_limits;
-#[cfg(feature = "services")]
+#[cfg(all(feature = "services", feature = "all-protocols"))]
 pub mod statement;
 #[cfg(feature = "services")]
 mod unary;
+#[cfg(feature = "all-protocols")]
 pub mod urgency;
 
 /// Wraps generated files in modules that match their packages.
@@ -61,6 +80,7 @@ pub mod spiffe {
 }
 
 /// SPIRE's server API. Its service traits have default methods that return `Unimplemented`.
+#[cfg(feature = "all-protocols")]
 pub mod spire {
     pub use api::server::agent::v1 as agent;
     pub use api::server::bundle::v1 as bundle;
@@ -132,6 +152,7 @@ pub mod spire {
 }
 
 /// The subset of Istio's API that its proxies use to request certificates.
+#[cfg(feature = "all-protocols")]
 pub mod istio {
     packages! {
         /// Service `IstioCertificateService`.
@@ -140,6 +161,7 @@ pub mod istio {
 }
 
 /// The subset of Envoy's v3 API that SDS needs.
+#[cfg(feature = "all-protocols")]
 pub mod envoy {
     /// Core configuration.
     pub mod config {
@@ -191,6 +213,7 @@ pub mod envoy {
 }
 
 /// The APIs that a kubelet calls on its node's drivers.
+#[cfg(feature = "all-protocols")]
 pub mod kubelet {
     packages! {
         /// Services `Identity` and `Node` of the Container Storage Interface.
@@ -201,6 +224,7 @@ pub mod kubelet {
 }
 
 /// Messages that Google defines for gRPC.
+#[cfg(feature = "all-protocols")]
 pub mod google {
     packages! {
         /// Error details.
@@ -209,6 +233,7 @@ pub mod google {
 }
 
 /// Our own protocols.
+#[cfg(feature = "all-protocols")]
 pub mod mintmark {
     /// The protocol between node agents and CA servers.
     pub mod agent {

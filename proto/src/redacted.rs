@@ -18,18 +18,9 @@ use crate::mintmark::secrets::v1::{
 use crate::mintmark::signin::v1::{
     CreateKeyResponse, RenewRequest, SignInByKeyRequest, SignInByTokenRequest,
 };
-use crate::spiffe::workload;
+use crate::redaction::{Redacted, redact};
 use crate::spire::agent::CreateJoinTokenRequest;
 use crate::spire::types;
-
-/// Prints the length of a secret in place of its value.
-struct Redacted(usize);
-
-impl Debug for Redacted {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write!(f, "({} bytes)", self.0)
-    }
-}
 
 /// An `Any` whose contents may be secret.
 struct RedactedAny<'a>(&'a prost_types::Any);
@@ -43,24 +34,7 @@ impl Debug for RedactedAny<'_> {
     }
 }
 
-macro_rules! redact {
-    ($($type:ty as $name:literal { $($shown:ident),* ; $($secret:ident),* })*) => {$(
-        impl Debug for $type {
-            fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-                f.debug_struct($name)
-                    $(.field(stringify!($shown), &self.$shown))*
-                    $(.field(stringify!($secret), &Redacted(self.$secret.len())))*
-                    .finish()
-            }
-        }
-    )*};
-}
-
 redact! {
-    workload::X509svid as "X509svid" { spiffe_id, hint, x509_svid, bundle; x509_svid_key }
-    workload::Jwtsvid as "Jwtsvid" { spiffe_id, hint; svid }
-    workload::Witsvid as "Witsvid" { spiffe_id, hint; wit_svid, wit_svid_key }
-    workload::ValidateJwtsvidRequest as "ValidateJwtsvidRequest" { audience; svid }
     types::AttestationData as "AttestationData" { r#type; payload }
     types::JoinToken as "JoinToken" { expires_at; value }
     types::Jwtsvid as "Jwtsvid" { id, expires_at, issued_at, hint; token }
@@ -150,6 +124,7 @@ impl Debug for Resource {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::spiffe::workload;
 
     const TEXT: &str = "hunter2-hunter2";
 

@@ -32,7 +32,7 @@ pub mod spiffe_id;
 pub mod statement;
 pub mod svid;
 pub mod text;
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 pub mod tls;
 pub mod trust_domain;
 pub mod validity;

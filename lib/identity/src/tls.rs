@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::CryptoProvider;
 use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
 use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, NamedGroup, ServerConfig};
 use rustls_pki_types::UnixTime;
 
 use crate::bundle::BundleSet;
@@ -278,10 +278,22 @@ pub fn client_certificate_resolver(identity: Arc<dyn SvidSource>) -> Arc<dyn Res
 }
 
 /// Returns the crypto provider that our configurations use.
+#[cfg(feature = "tls")]
 #[must_use]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     // With the feature `prefer-post-quantum`, X25519MLKEM768 comes first.
-    Arc::new(aws_lc_rs::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
+}
+
+/// Returns the application's default crypto provider.
+///
+/// # Panics
+/// If none is installed and the features of rustls do not select exactly one.
+#[cfg(not(feature = "tls"))]
+#[must_use]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    // Only a builder derives the default from the features of rustls.
+    Arc::clone(ClientConfig::builder().crypto_provider())
 }
 
 /// Implements the handshake signature methods that all our verifiers share: TLS 1.3 only, with our crypto provider.
@@ -323,7 +335,8 @@ macro_rules! tls13_signatures {
 fn provider_for(trust: &PeerVerification) -> Arc<CryptoProvider> {
     let mut provider = crypto_provider();
     if !matches!(trust, PeerVerification::Bundles(_)) {
-        Arc::make_mut(&mut provider).kx_groups = vec![aws_lc_rs::kx_group::X25519MLKEM768];
+        let groups = &mut Arc::make_mut(&mut provider).kx_groups;
+        groups.retain(|group| group.name() == NamedGroup::X25519MLKEM768);
     }
     provider
 }

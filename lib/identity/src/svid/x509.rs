@@ -18,7 +18,7 @@ pub mod structure;
 pub mod subject;
 pub mod usability;
 pub mod verify;
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 pub mod x509_svid;
 
 pub use authority::{CaCertificate, self_signed_authority};
@@ -31,5 +31,5 @@ pub use verify::{
     Usage, VerificationPolicy, VerifiedX509Svid, X509SvidError, verify_own_x509_svid,
     verify_x509_svid, verify_x509_svid_with_policy,
 };
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 pub use x509_svid::X509Svid;

@@ -8,7 +8,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use der::{Reader as _, SliceReader};
-use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
@@ -80,7 +79,14 @@ impl X509Svid {
             check_intermediate(intermediate)?;
         }
         let pkcs8 = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(private_key.expose()));
-        let key = any_supported_type(&pkcs8).map_err(|_| X509SvidLoadError::PrivateKey)?;
+        // The provider's interface takes a copy of the key, which this avoids where it can.
+        #[cfg(feature = "tls")]
+        let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&pkcs8);
+        #[cfg(not(feature = "tls"))]
+        let key = crate::tls::crypto_provider()
+            .key_provider
+            .load_private_key(pkcs8.clone_key());
+        let key = key.map_err(|_| X509SvidLoadError::PrivateKey)?;
         let public = key.public_key().ok_or(X509SvidLoadError::PrivateKey)?;
         if public.as_ref() != leaf.parts.tbs.spki {
             return Err(X509SvidLoadError::KeyMismatch);
