@@ -176,9 +176,24 @@ fn parse_and_execute(is_plugin: bool) -> ExitCode {
         };
     }
     match parse(&std::env::args_os().collect::<Vec<_>>()) {
+        Ok(cli) if std::process::id() == 1 && needs_init(&cli.command) => {
+            let disk = Host::os().disk;
+            execute_on(
+                Builder::new_current_thread(),
+                svid_files::child::supervise_self(&*disk),
+            )
+        }
         Ok(cli) => execute(cli.global.color, async { run(cli, Host::os()).await }),
         Err(error) => report_usage(&error),
     }
+}
+
+/// Returns true for commands that can run indefinitely in a sidecar, and rely on the default actions of signals.
+fn needs_init(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Export(_) | Command::X509(_) | Command::Jwt(_) | Command::Audit(_)
+    )
 }
 
 /// Prints help or a usage error.

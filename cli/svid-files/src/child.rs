@@ -68,6 +68,20 @@ pub fn exec(mut command: Command, disk: &dyn Disk) -> Outcome {
     Outcome::Exited(start_failure::report(command.get_program(), &error, disk))
 }
 
+/// Runs this command line again as a child, and acts as its init process.
+///
+/// The kernel does not deliver signals to PID 1 unless it handles them, and makes it the parent of all orphans. Reaping
+/// those in the working process would steal the exit statuses of its own children.
+pub async fn supervise_self(disk: &dyn Disk) -> Result<u8, Failure> {
+    let mut supervisor = Supervisor::new()?;
+    let mut words: Vec<_> = std::env::args_os().collect();
+    if let (Some(program), Ok(path)) = (words.first_mut(), std::env::current_exe()) {
+        *program = path.into();
+    }
+    let outcome = supervisor.run(command(&words)?, disk).await?;
+    Ok(outcome.finish())
+}
+
 /// Supervises a child command. While this value exists, no catchable signal terminates the process. Create it before
 /// writing the command's files, and drop it after removing them. Signals received before the command starts are
 /// forwarded later.

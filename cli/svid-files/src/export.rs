@@ -333,9 +333,14 @@ impl SvidFileExportSpec {
             return Err(unusable("it is not a regular file"));
         }
         let text = context.read_text(path)?;
-        if matches!(context.host.disk.mode_if_exposed(path), Ok(Some(_))) {
-            return Err(unusable("it is readable by other users")
-                .with_next_step(format!("chmod 600 {}", quote_path(path))));
+        // A Secret volume belongs to root, so a pod without root reads it through `fsGroup`.
+        if matches!(disk.shared_key_mode_if_exposed(path), Ok(Some(_))) {
+            return Err(
+                unusable("it is readable by other users").with_next_step(format!(
+                    "chmod 600 {} # for a Secret volume, set defaultMode: 0440 and fsGroup",
+                    quote_path(path)
+                )),
+            );
         }
         let password = text.trim_end_matches(['\r', '\n']);
         if password.is_empty() || !password.is_ascii() {

@@ -27,6 +27,8 @@ use crate::platform;
 const MODE_WRITABLE: u32 = 0o022;
 /// The sticky bit, which stops users from replacing each other's files in a shared directory.
 const MODE_STICKY: u32 = 0o1000;
+/// The set-group-ID bit, which gives new files the group of their directory.
+const MODE_SET_GROUP: u32 = 0o2000;
 
 /// The file that holds this process's security label.
 const OWN_LABEL: &str = "/proc/self/attr/current";
@@ -394,7 +396,8 @@ fn remove(path: &Path) -> io::Result<()> {
     std::fs::remove_file(path)
 }
 
-/// Durably creates a directory with exactly this mode, and any missing parents.
+/// Durably creates a directory with exactly this mode, and any missing parents. A public directory keeps an inherited
+/// set-group-ID bit, which is how Kubernetes applies `fsGroup` to new files.
 pub(crate) fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
     let mut missing = Vec::new();
     for ancestor in path.ancestors() {
@@ -417,8 +420,13 @@ pub(crate) fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
         };
         match DirBuilder::new().mode(mode).create(directory) {
             Ok(()) => {
+                let inherited = if mode == MODE_PARENT_DIRECTORY {
+                    std::fs::metadata(directory)?.mode() & MODE_SET_GROUP
+                } else {
+                    0
+                };
                 // The umask applies at creation, so set the exact mode.
-                std::fs::set_permissions(directory, Permissions::from_mode(mode))?;
+                std::fs::set_permissions(directory, Permissions::from_mode(mode | inherited))?;
                 sync_parent(directory)?;
             }
             // The directory was created concurrently.
@@ -447,12 +455,16 @@ fn write_new(path: &Path, content: &[u8], mode: u32, owner: Option<FileOwner>) -
         .create_new(true)
         .mode(if owner.is_some() { MODE_SECRET } else { mode })
         .open(path)?;
-    if let Some(FileOwner { uid, gid }) = owner {
+    if let Some(owner) = owner {
         // Use the open handle, which cannot be swapped for another file.
-        std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
+        std::os::unix::fs::fchown(&file, None, Some(owner.gid))?;
     }
     // The umask applies at creation, so set the exact mode.
     file.set_permissions(Permissions::from_mode(mode))?;
+    if let Some(owner) = owner {
+        // This comes last, because changing the mode of another user's file would also require `CAP_FOWNER`.
+        std::os::unix::fs::fchown(&file, Some(owner.uid), None)?;
+    }
     file.write_all(content)?;
     file.sync_all()
 }
