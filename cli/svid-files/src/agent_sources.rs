@@ -5,9 +5,10 @@ use std::time::Duration;
 use mintmark_cli_common::context::Context;
 use mintmark_client::failure::Failure;
 use mintmark_client::workload_api::endpoint;
-use mintmark_workload_api::source::Settings;
+use mintmark_workload_api::client::x509::X509Update;
 use mintmark_workload_api::source::bundles::BundleSource;
 use mintmark_workload_api::source::x509::X509Source;
+use mintmark_workload_api::source::{Event, Settings};
 
 /// Maximum reconnection delay. The library's default would leave files stale for too long after an outage.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -19,6 +20,7 @@ pub struct AgentSources {
     pub(crate) svids: X509Source,
     /// The SVID stream cannot report a revoked authority while the agent has no replacement SVID.
     pub(crate) bundles: BundleSource,
+    settings: Settings,
 }
 
 impl AgentSources {
@@ -31,8 +33,23 @@ impl AgentSources {
         settings.retry.denied_longest = DENIED_DELAY_MAX;
         Self {
             svids: X509Source::spawn(settings.clone()),
-            bundles: BundleSource::spawn(settings),
+            bundles: BundleSource::spawn(settings.clone()),
+            settings,
         }
+    }
+
+    /// Returns all identities that the process is entitled to. An update can omit an SVID that is being replaced, but
+    /// the first message of a new stream waits for it.
+    pub(crate) async fn fetch_complete_set(&self) -> X509Update {
+        let source = X509Source::spawn(self.settings.clone());
+        let mut events = source.watch();
+        while let Some(event) = events.next().await {
+            if let Event::Value(received) = event {
+                return received.to_update();
+            }
+        }
+        // The main stream reports permanent errors.
+        std::future::pending().await
     }
 }
 

@@ -112,6 +112,7 @@ impl<'a> SvidFileUpdater<'a> {
     pub async fn run(mut self, sources: &AgentSources) -> Result<(), Failure> {
         let (mut svids, mut bundles) = (sources.svids.watch(), sources.bundles.watch());
         let mut apply_bundles_at = None;
+        let mut confirmation: Option<LocalBoxFuture<'_, X509Update>> = None;
         loop {
             tokio::select! {
                 biased;
@@ -121,6 +122,10 @@ impl<'a> SvidFileUpdater<'a> {
                         continue;
                     }
                     apply_bundles_at = None;
+                    confirmation = None;
+                    if self.wanted.awaits_replacement() {
+                        confirmation = Some(Box::pin(sources.fetch_complete_set()));
+                    }
                 }
                 Some(event) = bundles.next() => match event {
                     Event::Value(_) => {
@@ -134,7 +139,10 @@ impl<'a> SvidFileUpdater<'a> {
                 () = sleep_until_or_forever(apply_bundles_at) => apply_bundles_at = self.apply_bundles(sources),
                 result = finish(&mut self.running_reload) => self.record_reload(result),
                 () = sleep_until_or_forever(self.retry_at) => self.retry_at = None,
-                () = sleep_until_or_forever(self.wanted.wait_until) => self.wanted.stop_waiting(),
+                complete = finish(&mut confirmation) => {
+                    confirmation = None;
+                    self.wanted.confirm_withdrawals(&complete);
+                }
                 () = sleep_until_or_forever(self.remove_placeholders_at) => self.remove_placeholders(),
             }
             match self.write() {
@@ -227,9 +235,10 @@ impl<'a> SvidFileUpdater<'a> {
                 wanted = None;
             }
             Some(Ok(selected)) => match selected.iter().find_map(|one| why_unusable(one, now)) {
-                Some(failure) => self
-                    .complaints
-                    .warn_once(&failure, "keeping the files until it is replaced"),
+                Some(failure) => self.complaints.warn_once(
+                    &failure,
+                    "keeping the files until it is replaced or withdrawn",
+                ),
                 None => self.complaints.reset(),
             },
             None => {}

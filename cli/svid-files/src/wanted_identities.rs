@@ -2,9 +2,7 @@
 //!
 //! An agent omits an SVID both when it is withdrawn and when it is unusable and has no replacement yet. An omitted SVID
 //! that is still valid was withdrawn. One that has expired or lost its authority grants nothing, so it keeps its place
-//! until it is replaced, and no other identity moves into its files.
-
-use std::time::Duration;
+//! until it is replaced, or until the agent confirms that its entry has expired or was deleted.
 
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
@@ -13,11 +11,6 @@ use mintmark_workload_api::client::x509::{X509Identity, X509Update};
 use mintmark_workload_api::limits::Limits;
 use mintmark_workload_api::source::bundles::X509Bundles;
 use mintmark_workload_api::source::x509::X509Context;
-use tokio::time::Instant;
-
-/// How long an unusable SVID is kept after the agent has delivered another new one. This exceeds the agent's retry
-/// interval, so the entry has probably been deleted.
-const REPLACEMENT_WAIT: Duration = Duration::from_secs(90);
 
 #[derive(Default)]
 pub(crate) struct WantedIdentities {
@@ -25,8 +18,6 @@ pub(crate) struct WantedIdentities {
     pub(crate) update: Option<X509Update>,
     /// The chains in `update` that the agent no longer sends.
     awaiting_replacement: Vec<Vec<Vec<u8>>>,
-    /// When to call [`Self::stop_waiting`].
-    pub(crate) wait_until: Option<Instant>,
 }
 
 impl WantedIdentities {
@@ -37,17 +28,9 @@ impl WantedIdentities {
             .take()
             .map(|update| update.identities)
             .unwrap_or_default();
-        let has_new_svid = update
-            .identities
-            .iter()
-            .any(|new| before.iter().all(|old| old.chain != new.chain));
         self.awaiting_replacement.clear();
         for (index, mut old) in before.into_iter().enumerate() {
-            let replaces = |new: &X509Identity| match old.hint.as_str() {
-                "" => new.spiffe_id == old.spiffe_id,
-                hint => new.hint == hint,
-            };
-            if update.identities.iter().any(replaces) || is_withheld(&old, received.bundles()) {
+            if has_replacement(&update, &old) || is_withheld(&old, received.bundles()) {
                 continue;
             }
             set_own_bundle(&mut old, received.bundles());
@@ -57,12 +40,6 @@ impl WantedIdentities {
                     .identities
                     .insert(index.min(update.identities.len()), old);
             }
-        }
-        if self.awaiting_replacement.is_empty() {
-            self.wait_until = None;
-        } else if has_new_svid {
-            self.wait_until
-                .get_or_insert(Instant::now() + REPLACEMENT_WAIT);
         }
         self.update = Some(update);
     }
@@ -81,14 +58,26 @@ impl WantedIdentities {
         }
     }
 
-    /// Treats the SVIDs that were not replaced as withdrawn.
-    pub(crate) fn stop_waiting(&mut self) {
-        self.wait_until = None;
-        let chains = std::mem::take(&mut self.awaiting_replacement);
+    pub(crate) fn awaits_replacement(&self) -> bool {
+        !self.awaiting_replacement.is_empty()
+    }
+
+    /// Withdraws the omitted SVIDs that have no replacement in the process's complete set.
+    pub(crate) fn confirm_withdrawals(&mut self, complete: &X509Update) {
+        let omitted = std::mem::take(&mut self.awaiting_replacement);
         if let Some(update) = &mut self.update {
-            update.identities.retain(|one| !chains.contains(&one.chain));
+            update
+                .identities
+                .retain(|one| !omitted.contains(&one.chain) || has_replacement(complete, one));
         }
     }
+}
+
+fn has_replacement(update: &X509Update, old: &X509Identity) -> bool {
+    update.identities.iter().any(|new| match old.hint.as_str() {
+        "" => new.spiffe_id == old.spiffe_id,
+        hint => new.hint == hint,
+    })
 }
 
 /// Returns true for a classical SVID of a process that now requires post-quantum. Peers still accept it, so its
@@ -117,7 +106,7 @@ pub(crate) fn why_unusable(identity: &X509Identity, now: Timestamp) -> Option<Fa
     };
     let svid = X509Svid::parse(&identity.chain.concat(), identity.private_key.clone());
     if svid.is_ok_and(|svid| svid.validity().not_after <= now) {
-        return Some(failure("it expired before the agent could renew it"));
+        return Some(failure("it expired, and the agent has not replaced it"));
     }
     let alone = X509Update {
         identities: vec![identity.clone()],

@@ -405,7 +405,10 @@ fn next_renewal(
     if svid.issued_for != CertificateInputs::from_entry(&entry.entry) {
         return (heard(inputs, entry.received_at), RenewReason::EntryChanged);
     }
-    let due = (svid.renew_at, RenewReason::Due);
+    // No SVID outlives its entry, so renewing the last one would only reload the workload at ever shorter intervals.
+    let entry_expiry = entry.entry.expires_at;
+    let final_expiry = entry_expiry.filter(|end| end.floor_to_second() == svid.validity.not_after);
+    let due = (final_expiry.unwrap_or(svid.renew_at), RenewReason::Due);
     match replaced_at(inputs, svid) {
         Some(at) => due.min((at, RenewReason::AuthorityTainted)),
         None => due,

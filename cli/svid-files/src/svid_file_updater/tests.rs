@@ -78,6 +78,8 @@ async fn a_revoked_authority_leaves_the_bundle_and_the_svid_stays_until_it_is_re
                 ["web", "other"].map(|name| new.x509_svid(&format!("/{name}"), name, HOUR));
             api.say_x509_bundles(&[&new]);
             if has_other_svid {
+                // A real agent does not answer new streams while an SVID is pending.
+                std::fs::remove_file(export.agent.address().trim_start_matches("unix://")).unwrap();
                 api.say_x509(vec![other.clone()], &[]);
             }
             assert_eq!(
@@ -119,7 +121,10 @@ async fn an_omitted_svid_keeps_its_place_only_if_it_has_expired() {
         wanted.set_svids(&both, now);
         wanted.set_svids(&one, at);
         assert_eq!(first(&wanted), expected);
-        wanted.stop_waiting();
+        wanted.confirm_withdrawals(&both.to_update());
+        assert_eq!(first(&wanted), expected);
+        wanted.set_svids(&one, at);
+        wanted.confirm_withdrawals(&one.to_update());
         assert_eq!(first(&wanted), "other");
     }
 }
