@@ -15,8 +15,11 @@ use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::shell::quote_path;
-use mintmark_runtime::disk::{FileOwner, MODE_PARENT_DIRECTORY, READ_LEN_MAX};
+use mintmark_runtime::disk::{FileOwner, MODE_PARENT_DIRECTORY, MODE_SECRET, READ_LEN_MAX};
 use nix::unistd::Uid;
+
+/// The file in a set's directory which records that the service was notified of the set.
+const RECEIPT_NAME: &str = ".notified";
 
 #[derive(Debug, Clone)]
 pub struct FileSetEntry {
@@ -120,6 +123,36 @@ pub(crate) fn remove_old_sets(
         }
     }
     Ok(())
+}
+
+/// Stores a receipt with the current set, if this process wrote it.
+pub(crate) fn write_receipt(
+    location: FileSetLocation<'_>,
+    receipt: &[u8],
+    context: &Context,
+) -> Result<(), Failure> {
+    let own = location
+        .in_force(context)?
+        .filter(|folder| folder.ends_with(&own_ending()));
+    own.map_or(Ok(()), |folder| {
+        let path = location.directory.join(folder).join(RECEIPT_NAME);
+        context.write_with_owner(None, &path, receipt, MODE_SECRET)
+    })
+}
+
+/// Returns the current set's receipt, unless one of its public names has been removed or replaced.
+pub(crate) fn read_receipt(location: FileSetLocation<'_>, context: &Context) -> Option<Vec<u8>> {
+    let (disk, directory) = (&context.host.disk, location.directory);
+    let folder = directory.join(location.in_force(context).ok()??);
+    for name in disk.list(&folder).ok()? {
+        if name != RECEIPT_NAME
+            && disk.link_target(&directory.join(&name)).ok()?? != location.through(&name)
+        {
+            return None;
+        }
+    }
+    let receipt = disk.read_untrusted_file(&folder.join(RECEIPT_NAME), READ_LEN_MAX, false);
+    receipt.ok().map(|file| file.content)
 }
 
 /// Returns true if another process wrote the current set.
@@ -374,9 +407,8 @@ fn remove_folder(
     }
     let (mut found, mut failure) = (false, None);
     for name in context.host.disk.list(&path).unwrap_or_default() {
-        if (location.is_managed_name)(&name)
-            || unfinished(&name).is_some_and(location.is_managed_name)
-        {
+        let target = unfinished(&name).unwrap_or(&name);
+        if target == RECEIPT_NAME || (location.is_managed_name)(target) {
             match context.remove(&path.join(name)) {
                 Ok(removed) => found |= removed,
                 Err(error) => failure = Some(error),

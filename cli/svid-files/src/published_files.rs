@@ -8,9 +8,11 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_runtime::placeholder::placeholder_certificate;
 use mintmark_workload_api::client::x509::X509Update;
+use sha2::{Digest as _, Sha256};
 
 use crate::file_layout::FileLayout;
 use crate::file_set::{self, FileSetEntry, FileSetLocation};
+use crate::reload::ReloadAction;
 
 /// The files that this process has written to one directory.
 pub(crate) struct PublishedFiles<'a> {
@@ -51,6 +53,41 @@ impl<'a> PublishedFiles<'a> {
     pub(crate) fn differ_from(&self, wanted: Option<&X509Update>) -> bool {
         let digest = |update: &X509Update| self.layout.digest(update).ok();
         self.is_dirty || self.written.as_ref().and_then(digest) != wanted.and_then(digest)
+    }
+
+    /// Returns true if the directory has files, whichever process wrote them.
+    pub(crate) fn exist_on_disk(&self) -> bool {
+        let names = self.context.host.disk.list(self.location.directory);
+        names.is_ok_and(|names| {
+            names
+                .iter()
+                .any(|name| (self.location.is_managed_name)(name))
+        })
+    }
+
+    /// Returns true if the directory already holds `update`, and `action` has succeeded since it was written.
+    pub(crate) fn was_notified(&self, update: &X509Update, action: &ReloadAction) -> bool {
+        let stored = file_set::read_receipt(self.location, self.context);
+        stored.is_some() && stored == self.receipt(update, action)
+    }
+
+    pub(crate) fn record_notification(&self, action: &ReloadAction) {
+        if let Some(receipt) = self
+            .written
+            .as_ref()
+            .and_then(|update| self.receipt(update, action))
+        {
+            // Without a receipt, a restart only causes one more reload.
+            let _ = file_set::write_receipt(self.location, &receipt, self.context);
+        }
+    }
+
+    /// The encoding of the settings need not be stable, because a mismatch only causes a reload.
+    fn receipt(&self, update: &X509Update, action: &ReloadAction) -> Option<Vec<u8>> {
+        let mut digest = Sha256::new();
+        digest.update(self.layout.digest(update).ok()?);
+        digest.update(format!("{:?} {action:?}", self.layout));
+        Some(digest.finalize().to_vec())
     }
 
     /// Returns true if the files contain an identity or a trust anchor that `wanted` lacks.

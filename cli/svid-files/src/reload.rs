@@ -3,22 +3,22 @@
 //! The service is notified only after all files are in place. If the reload command hangs, it is killed; if it fails,
 //! its exit code is reported. Identity data is never interpolated into a command line.
 
+mod pid_file;
+
+use std::cell::Cell;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
-use mintmark_runtime::disk::Disk;
-use nix::sys::signal::{Signal, kill, killpg};
-use nix::unistd::{Pid, Uid};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use tokio::process::{Child, Command};
+use tokio::time::Instant;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of a PID file in bytes. PostgreSQL's PID file is about 100 bytes.
-const PID_FILE_MAX: u64 = 4 * 1024;
 /// Environment variable that passes the export directory to the command.
 const EXPORT_DIR_VARIABLE: &str = "MINTMARK_EXPORT_DIR";
 
@@ -37,13 +37,27 @@ pub enum ReloadAction {
     SystemdUnit(String),
 }
 
+/// The state that one export keeps between notifications.
+#[derive(Debug, Default)]
+pub(crate) struct ReloadHistory {
+    /// When the current files were written, if the directory had none before.
+    pub(crate) first_files_at: Cell<Option<Instant>>,
+    /// The last process that matched its PID file. A later step of the clock must not make that file look stale.
+    verified_process: Cell<Option<pid_file::Process>>,
+}
+
 impl ReloadAction {
     /// Notifies the service.
     ///
     /// # Errors
     ///
     /// Fails if no process could be notified.
-    pub async fn run(&self, directory: &Path, context: &Context) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        directory: &Path,
+        history: &ReloadHistory,
+        context: &Context,
+    ) -> Result<(), Failure> {
         match self {
             Self::Command(line) => {
                 let mut command = Command::new("sh");
@@ -58,95 +72,17 @@ impl ReloadAction {
                 run(command, &line, directory, COMMAND_TIMEOUT).await
             }
             Self::Signal { signal, pid_file } => {
-                let failed = |(why, next): ReloadObstacle| {
+                let sent = pid_file::send_signal(*signal, pid_file, history, context).await;
+                sent.map_err(|(why, next)| {
                     let what =
                         format!("cannot send {signal} to the process that uses this certificate");
                     Failure::new("MM-3433", Exit::Failure, what)
                         .with_reason(why)
                         .with_next_step(next)
-                };
-                let is_silent = |why: String| failed((why, CHECK_RUNNING_HINT));
-                let (disk, path) = (Arc::clone(&context.host.disk), pid_file.clone());
-                // Another user's file may be on a file system that hangs.
-                let found = context.host.disk.run(move || process_of(&*disk, &path));
-                let found = tokio::time::timeout(COMMAND_TIMEOUT, found).await;
-                let found =
-                    found.map_err(|_| is_silent(format!("cannot read {}", pid_file.display())))?;
-                let pid = found
-                    .map_err(|error| is_silent(error.to_string()))?
-                    .map_err(failed)?;
-                kill(pid, *signal).map_err(|e| is_silent(format!("{pid}: {e}")))
+                })
             }
         }
     }
-}
-
-/// The reason why no process can be notified, and a suggested next step.
-type ReloadObstacle = (String, &'static str);
-
-const CHECK_RUNNING_HINT: &str = "check that the process is running and writes this file";
-const ALTERNATIVES_HINT: &str =
-    "use --reload or --on-renew (`reload` or `on_renew` in a file) instead of a signal";
-
-/// Reads the process ID from a file. Since root can signal any process, a PID file is trusted under root only if the
-/// users who control it could signal that process themselves.
-fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
-    let shown = pid_file.display();
-    let folder = pid_file.parent().unwrap_or(Path::new("/"));
-    let is_root = Uid::effective().is_root();
-    let is_foreign = |folder: &Path| is_root && disk.find_insecure_folder(folder).is_some();
-    let file = disk.read_untrusted_file(pid_file, PID_FILE_MAX, !is_foreign(folder));
-    let file =
-        file.map_err(|error| (format!("cannot read {shown}: {error}"), CHECK_RUNNING_HINT))?;
-    let text = String::from_utf8_lossy(&file.content);
-    // PostgreSQL's PID file has additional lines.
-    let first = text.trim_start().lines().next().unwrap_or_default();
-    // 0 and negative IDs address process groups, and 1 is init.
-    let pid = first.trim().parse().ok().filter(|pid: &i32| *pid > 1);
-    let pid = pid.ok_or_else(|| {
-        (
-            format!("{shown} does not contain a process ID"),
-            CHECK_RUNNING_HINT,
-        )
-    })?;
-    if !is_root {
-        return Ok(Pid::from_raw(pid));
-    }
-    if file.owner_uid != 0 {
-        if !cfg!(target_os = "linux") {
-            let why = format!(
-                "{shown} does not belong to root, and the owner of a process can be verified only on Linux"
-            );
-            return Err((why, ALTERNATIVES_HINT));
-        }
-        let users = users_of(disk, pid)
-            .ok_or_else(|| (format!("there is no process {pid}"), CHECK_RUNNING_HINT))?;
-        if !users.contains(&file.owner_uid) {
-            let owner = file.owner_uid;
-            let why = format!(
-                "{shown} belongs to user {owner}, but process {pid} belongs to another user"
-            );
-            return Err((why, ALTERNATIVES_HINT));
-        }
-    } else if folder.parent().is_some_and(is_foreign) {
-        // Another user could redirect the path to a root-owned file with the same name.
-        return Err((
-            format!("other users can redirect the path to {shown}"),
-            ALTERNATIVES_HINT,
-        ));
-    }
-    Ok(Pid::from_raw(pid))
-}
-
-/// Returns the users who may signal a process: its real and saved user IDs.
-fn users_of(disk: &dyn Disk, pid: i32) -> Option<[u32; 2]> {
-    let status = disk.read(Path::new(&format!("/proc/{pid}/status"))).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let users = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
-    let mut users = users.split_whitespace().map(str::parse);
-    let real = users.next()?.ok()?;
-    let saved = users.nth(1)?.ok()?;
-    Some([real, saved])
 }
 
 async fn run(
@@ -170,7 +106,12 @@ async fn run(
         .stdout(output)
         // Use a new process group, so that the command's children are killed with it.
         .process_group(0);
-    let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
+    let mut child = command.spawn().map_err(|error| {
+        let program = command.as_std().get_program().display();
+        failed(format!("cannot start {program}: {error}")).with_next_step(
+            "in an image without this program, use `mintmark export` with --signal and --pid-file",
+        )
+    })?;
     let group = ProcessGroupGuard::of(&child);
     let ended = tokio::time::timeout(limit, child.wait()).await;
     match ended {
@@ -217,6 +158,7 @@ mod tests {
     use mintmark_cli_common::output::{Output, OutputFormat};
     use mintmark_client::connect::ConnectArgs;
     use mintmark_runtime::host::Host;
+    use nix::unistd::Uid;
 
     use super::*;
 
@@ -260,8 +202,57 @@ mod tests {
             signal: Signal::SIGCONT,
             pid_file: pid_file.to_owned(),
         };
-        let told = signal.run(Path::new("/"), &context()).await;
+        let told = signal
+            .run(Path::new("/"), &ReloadHistory::default(), &context())
+            .await;
         told.map_err(|refused| refused.to_string())
+    }
+
+    #[tokio::test]
+    async fn a_stale_pid_file_is_refused_unless_its_process_was_verified_before() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "1").unwrap();
+        assert!(
+            notify(file.path())
+                .await
+                .unwrap_err()
+                .contains("shareProcessNamespace")
+        );
+        std::fs::write(&file, std::process::id().to_string()).unwrap();
+        let (history, context) = (ReloadHistory::default(), context());
+        let send = || pid_file::send_signal(Signal::SIGCONT, file.path(), &history, &context);
+        send().await.unwrap();
+        file.as_file().set_modified(std::time::UNIX_EPOCH).unwrap();
+        send().await.unwrap();
+        let refused = notify(file.path()).await.unwrap_err();
+        assert!(
+            refused.contains("is stale") && refused.contains("touch"),
+            "{refused}"
+        );
+        Command::new("touch")
+            .arg(file.path())
+            .status()
+            .await
+            .unwrap();
+        notify(file.path()).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_process_that_started_after_the_first_files_is_not_signalled() {
+        use std::os::unix::process::ExitStatusExt as _;
+        let before = Instant::now().checked_sub(Duration::from_secs(1));
+        for (first_files_at, expected) in [(before, Signal::SIGTERM), (None, Signal::SIGKILL)] {
+            let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+            let (file, pid) = (tempfile::NamedTempFile::new().unwrap(), child.id().unwrap());
+            std::fs::write(&file, pid.to_string()).unwrap();
+            let history = ReloadHistory::default();
+            history.first_files_at.set(first_files_at);
+            pid_file::send_signal(Signal::SIGKILL, file.path(), &history, &context())
+                .await
+                .unwrap();
+            nix::sys::signal::kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).unwrap();
+            assert_eq!(child.wait().await.unwrap().signal(), Some(expected as i32));
+        }
     }
 
     #[tokio::test]
@@ -320,7 +311,7 @@ mod tests {
         let told = directory.join("told");
         let line = format!("printf %s \"$MINTMARK_EXPORT_DIR\" > {}", told.display());
         ReloadAction::Command(line)
-            .run(directory, &context)
+            .run(directory, &ReloadHistory::default(), &context)
             .await
             .unwrap();
         assert_eq!(
@@ -328,20 +319,26 @@ mod tests {
             directory.display().to_string()
         );
         let refused = ReloadAction::Command("exit 3".to_owned());
-        let refused = refused.run(directory, &context).await.unwrap_err();
+        let refused = refused
+            .run(directory, &ReloadHistory::default(), &context)
+            .await
+            .unwrap_err();
         let refused = refused.to_string();
         assert!(
             refused.contains("MM-3432") && refused.contains('3'),
             "{refused}"
         );
         let pid_file = directory.join("pid");
-        for content in ["", "1", "-1"] {
+        for content in ["", "0", "-1"] {
             std::fs::write(&pid_file, content).unwrap();
             let signal = ReloadAction::Signal {
                 signal: Signal::SIGHUP,
                 pid_file: pid_file.clone(),
             };
-            let refused = signal.run(directory, &context).await.unwrap_err();
+            let refused = signal
+                .run(directory, &ReloadHistory::default(), &context)
+                .await
+                .unwrap_err();
             let refused = refused.to_string();
             assert!(
                 refused.contains("MM-3433") && refused.contains("does not contain a process ID"),

@@ -7,6 +7,7 @@
 //! just be delayed. Changes to the process's other identities do not trigger writes or notifications.
 
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
@@ -27,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use super::agent_sources::AgentSources;
 use super::file_layout::FileLayout;
 use super::published_files::PublishedFiles;
-use super::reload::ReloadAction;
+use super::reload::{ReloadAction, ReloadHistory};
 use super::wanted_identities::{WantedIdentities, why_unusable};
 
 /// Initial delay between retries.
@@ -63,14 +64,15 @@ pub struct SvidFileUpdater<'a> {
     wanted: WantedIdentities,
     files: PublishedFiles<'a>,
     /// Whether the files have changed since the last notification started, or that notification failed.
-    untold: bool,
+    needs_reload: bool,
     running_reload: Option<LocalBoxFuture<'a, Result<(), Failure>>>,
+    reload_history: Rc<ReloadHistory>,
     retry_at: Option<Instant>,
     remove_placeholders_at: Option<Instant>,
     written: bool,
-    complaints: RetryWarnings,
+    warnings: RetryWarnings,
     retry_first_write: bool,
-    pauses: Backoff,
+    backoff: Backoff,
 }
 
 impl<'a> SvidFileUpdater<'a> {
@@ -86,13 +88,14 @@ impl<'a> SvidFileUpdater<'a> {
             wanted: WantedIdentities::default(),
             files: PublishedFiles::new(&target.layout, &target.directory, context),
             running_reload: None,
+            reload_history: Rc::default(),
             retry_at: None,
             remove_placeholders_at: None,
-            untold: false,
+            needs_reload: false,
             written: false,
-            complaints: RetryWarnings::default(),
+            warnings: RetryWarnings::default(),
             retry_first_write: false,
-            pauses: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
+            backoff: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
         }
     }
 
@@ -118,7 +121,7 @@ impl<'a> SvidFileUpdater<'a> {
                 biased;
                 event = svids.next() => {
                     let Some(event) = event else { return Ok(()) };
-                    if !self.hear(event)? {
+                    if !self.record_event(event)? {
                         continue;
                     }
                     apply_bundles_at = None;
@@ -168,7 +171,7 @@ impl<'a> SvidFileUpdater<'a> {
             while !self.written
                 && let Some(event) = events.next().await
             {
-                if self.hear(event)? {
+                if self.record_event(event)? {
                     self.write()?;
                 }
             }
@@ -177,6 +180,8 @@ impl<'a> SvidFileUpdater<'a> {
         timeout(time_limit, first)
             .await
             .unwrap_or_else(|_| Err(timeout_error()))?;
+        // A script may rely on its command, so `--once` runs it even for unchanged files.
+        self.needs_reload = true;
         self.start_reload();
         match self.running_reload.take() {
             Some(reload) => reload.await,
@@ -185,7 +190,7 @@ impl<'a> SvidFileUpdater<'a> {
     }
 
     /// Records an event, and returns true if there may be work to do.
-    fn hear(&mut self, event: Event<X509Context>) -> Result<bool, Failure> {
+    fn record_event(&mut self, event: Event<X509Context>) -> Result<bool, Failure> {
         match event {
             Event::Value(received) => self.wanted.set_svids(&received, self.context.now()),
             Event::Withdrawn(error) => self.withdraw(&error),
@@ -203,7 +208,7 @@ impl<'a> SvidFileUpdater<'a> {
 
     fn warn(&mut self, error: &ClientError) {
         let failure = workload_api_failure(FETCH_OPERATION_NAME, error);
-        self.complaints.warn_once(&failure, "retrying");
+        self.warnings.warn_once(&failure, "retrying");
     }
 
     fn withdraw(&mut self, error: &ClientError) {
@@ -231,15 +236,15 @@ impl<'a> SvidFileUpdater<'a> {
         let mut wanted = self.wanted.update.as_ref();
         match wanted.map(|update| layout.selected_identities(update)) {
             Some(Err(missing)) => {
-                self.complaints.warn_once(&missing, "waiting for it");
+                self.warnings.warn_once(&missing, "waiting for it");
                 wanted = None;
             }
             Some(Ok(selected)) => match selected.iter().find_map(|one| why_unusable(one, now)) {
-                Some(failure) => self.complaints.warn_once(
+                Some(failure) => self.warnings.warn_once(
                     &failure,
                     "keeping the files until it is replaced or withdrawn",
                 ),
-                None => self.complaints.reset(),
+                None => self.warnings.reset(),
             },
             None => {}
         }
@@ -248,10 +253,21 @@ impl<'a> SvidFileUpdater<'a> {
         if must_wait || !self.files.differ_from(wanted) {
             return Ok(());
         }
+        // A restart of this process must not reload a service that already has these files.
+        let notified = wanted
+            .zip(self.target.reload_action.as_ref())
+            .filter(|(update, action)| !self.written && self.files.was_notified(update, action));
+        let is_first = !self.written && !self.files.exist_on_disk();
         let paths = self.files.replace(wanted)?;
+        self.reload_history
+            .first_files_at
+            .set(is_first.then(Instant::now));
+        if let Some((_, action)) = notified {
+            self.files.record_notification(action);
+        }
         self.written = true;
-        self.pauses.reset();
-        self.untold = true;
+        self.backoff.reset();
+        self.needs_reload = notified.is_none();
         self.retry_at = None;
         self.remove_placeholders_at = None;
         if let Some(update) = wanted {
@@ -264,14 +280,16 @@ impl<'a> SvidFileUpdater<'a> {
     fn start_reload(&mut self) {
         let is_blocked = self.running_reload.is_some() || self.retry_at.is_some();
         // Do not tell the service to load files that have been removed.
-        if !self.untold || is_blocked || self.files.is_empty() {
+        if !self.needs_reload || is_blocked || self.files.is_empty() {
             return;
         }
-        self.untold = false;
+        self.needs_reload = false;
         let (target, context) = (self.target, self.context);
         match &target.reload_action {
             Some(action) => {
-                self.running_reload = Some(Box::pin(action.run(&target.directory, context)))
+                let history = Rc::clone(&self.reload_history);
+                let reload = async move { action.run(&target.directory, &history, context).await };
+                self.running_reload = Some(Box::pin(reload));
             }
             None => self.record_reload(Ok(())),
         }
@@ -280,7 +298,7 @@ impl<'a> SvidFileUpdater<'a> {
     fn record_reload(&mut self, result: Result<(), Failure>) {
         self.running_reload = None;
         // The files changed in the meantime, so the next notification starts immediately.
-        if self.untold {
+        if self.needs_reload {
             return;
         }
         if self.files.has_placeholders() {
@@ -292,9 +310,14 @@ impl<'a> SvidFileUpdater<'a> {
                 .get_or_insert(Instant::now() + grace);
         }
         match result {
-            Ok(()) => self.pauses.reset(),
+            Ok(()) => {
+                self.backoff.reset();
+                if let Some(action) = &self.target.reload_action {
+                    self.files.record_notification(action);
+                }
+            }
             Err(failure) => {
-                self.untold = true;
+                self.needs_reload = true;
                 self.retry_later(&failure);
             }
         }
@@ -311,7 +334,7 @@ impl<'a> SvidFileUpdater<'a> {
 
     fn retry_later(&mut self, failure: &Failure) {
         let pause = self
-            .pauses
+            .backoff
             .next_delay(draw_u64(&*self.context.host.entropy));
         print_note(&format!(
             "{failure}\nretrying in {} s",

@@ -64,6 +64,8 @@ pub struct UntrustedFile {
     pub content: Vec<u8>,
     /// The user ID of the file's owner.
     pub owner_uid: u32,
+    /// The time of the last write, in seconds since the Unix epoch. Simulated disks do not record it.
+    pub modified_unix_secs: Option<i64>,
 }
 
 /// The capacity of a file system.
@@ -271,6 +273,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(UntrustedFile {
             content,
             owner_uid: 0,
+            modified_unix_secs: None,
         })
     }
 

@@ -188,3 +188,30 @@ async fn requiring_post_quantum_removes_classical_svids_and_roots_from_the_files
     };
     export.during(None, test).await;
 }
+
+#[tokio::test]
+async fn a_restart_reloads_only_if_the_last_reload_failed_or_something_changed() {
+    let export = Export::new();
+    let path = |name: &str| export.folder.path().join(name);
+    let reload = "test -e ready; status=$?; printf x >> count; exit $status";
+    let failure = async { drop(export.changed("count", "").await) };
+    export.during(Some(reload), failure).await;
+    std::fs::write(path("ready"), "").unwrap();
+    let restart = async |set: u32, reload: &str| {
+        std::fs::write(path("count"), "").unwrap();
+        let receipt = path(&format!(".current.{set}-{}/.notified", std::process::id()));
+        let settled = async {
+            while !receipt.exists() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        export.during(Some(reload), settled).await;
+        export.read("count")
+    };
+    assert_eq!(restart(2, reload).await, "x");
+    assert_eq!(restart(3, reload).await, "");
+    assert_eq!(restart(4, reload).await, "");
+    std::fs::remove_file(path("svid.pem")).unwrap();
+    assert_eq!(restart(5, reload).await, "x");
+    assert_eq!(restart(6, "printf y >> count").await, "y");
+}

@@ -201,8 +201,11 @@ impl Disk for OsDisk {
         }
         let mut content = Vec::new();
         file.take(length_max).read_to_end(&mut content)?;
-        let owner_uid = found.uid();
-        Ok(UntrustedFile { content, owner_uid })
+        Ok(UntrustedFile {
+            content,
+            owner_uid: found.uid(),
+            modified_unix_secs: Some(found.mtime()),
+        })
     }
 
     fn owner(&self, path: &Path) -> io::Result<FileOwner> {
