@@ -1,7 +1,7 @@
 //! Shared implementation of the local APIs, which attests callers, resolves their identities and streams changes.
 //!
 //! The caller is re-attested and reauthorized before every push. The first message is sent immediately, and subsequent
-//! messages only when their content changes.
+//! messages only when their content changes, or to announce outdated tokens.
 
 use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ use crate::{
     workload::{WorkloadAttestors, attestor::AttestedProcess},
 };
 
-use self::push_policy::MessageContents;
+use self::push_policy::{MessageContents, TokenInputs};
 use self::represented_workload::{RepresentedWorkload, ResolvedWorkload};
 pub use self::stream_limiter::{StreamLimiter, StreamSlot};
 use self::undecided::ServedEntries;
@@ -302,6 +302,11 @@ pub trait MessageRenderer: Send + Sync + 'static {
     ) -> Result<Option<Self::Message>, Status>;
     /// Returns true if the message contains SVIDs, which must then be issued and kept renewed.
     fn needs_svids(&self) -> bool;
+    /// Returns true if the message is repeated when the caller should fetch its JWT-SVIDs again. The Workload API has no
+    /// stream of tokens.
+    fn announces_outdated_tokens(&self) -> bool {
+        false
+    }
     /// Returns the encoded size of a message that grows with the number of the caller's identities.
     fn size(_message: &Self::Message) -> usize {
         0
@@ -398,6 +403,9 @@ impl<R: MessageRenderer> StateFollower<R> {
         } else {
             contents.svids.clear();
         }
+        if self.render.announces_outdated_tokens() {
+            contents.token_inputs = TokenInputs::new(&state, &identities);
+        }
         let message = self.render.render(&state, &identities)?;
         let now = tokio::time::Instant::now();
         let Some((last, sent)) = &self.last else {
@@ -411,7 +419,9 @@ impl<R: MessageRenderer> StateFollower<R> {
             };
         };
         let delay = sent.delay_before(&contents, &identities, &pending, self.splay);
-        let Some(delay) = delay.filter(|_| message.as_ref() != Some(last)) else {
+        let has_changed =
+            message.as_ref() != Some(last) || contents.token_inputs != sent.token_inputs;
+        let Some(delay) = delay.filter(|_| has_changed) else {
             self.delayed = None;
             return Ok(RenderOutcome::Nothing);
         };

@@ -55,6 +55,36 @@ fn a_token_file_is_renewed_and_exists_only_while_its_entry_does() {
 }
 
 #[test]
+fn a_token_file_follows_a_taint_and_the_deletion_of_one_of_several_entries() {
+    let dev = DevCluster::start(&["--ca-ttl", "24h"]);
+    let (web, entry) = dev.register("web", &["--jwt-svid-ttl", "1h"]);
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("token");
+    let mut command = dev.command(&["jwt", "fetch", "--audience", "billing", "--watch"]);
+    command.args(["--spiffe-id", &web, "--write"]).arg(&file);
+    let _watcher = RunningCommand(command.spawn().unwrap());
+    let header = || {
+        let token = std::fs::read_to_string(&file).ok()?;
+        Some(token.split_once('.')?.0.to_owned())
+    };
+    let first = wait::wait_until("the file has a token", PATIENCE, header);
+
+    let authorities = dev.json(&["authority", "list"]);
+    let mut authorities = authorities.as_array().unwrap().iter();
+    let active = authorities.find(|one| one["kind"] == "jwt" && one["state"] == "active");
+    let id = active.unwrap()["id"].as_str().unwrap();
+    dev.json(&["authority", "taint", id]);
+    wait::wait_until("another key has signed the token", PATIENCE, || {
+        header().filter(|next| *next != first)
+    });
+
+    dev.json(&["entry", "delete", &entry]);
+    wait::wait_until("the file is gone", PATIENCE, || {
+        (!file.exists()).then_some(())
+    });
+}
+
+#[test]
 fn a_token_file_has_the_requested_owner_and_mode() {
     let dev = DevCluster::start(&[]);
     let folder = tempfile::tempdir().unwrap();

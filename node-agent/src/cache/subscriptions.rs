@@ -1,6 +1,6 @@
 //! Wakes only the workload streams that are affected by a state change.
 //!
-//! A stream depends on the entries that match its selectors, on their SVIDs, on the bundles, on which
+//! A stream depends on the entries that match its selectors, on their SVIDs, on the bundles and taints, on which
 //! identities are privileged, and on whether the agent is synchronized or denied.
 
 use std::{
@@ -80,6 +80,7 @@ impl Subscriptions {
         );
         let affects_all = !Arc::ptr_eq(&before.bundles, &after.bundles)
             || !Arc::ptr_eq(&before.privileged_ids, &after.privileged_ids)
+            || before.tainted_authorities != after.tainted_authorities
             || before.denial != after.denial
             || before.is_confirmed != after.is_confirmed
             || before.position.is_some() != after.position.is_some()

@@ -24,6 +24,30 @@ pub(super) struct MessageContents {
     pub(super) svids: Vec<(SpiffeId, String)>,
     bundles: Vec<Arc<Bundle>>,
     is_post_quantum_only: bool,
+    /// Empty unless the stream announces outdated tokens.
+    pub(super) token_inputs: TokenInputs,
+}
+
+/// The state that decides whether a caller's JWT-SVIDs are still current.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct TokenInputs {
+    /// SPIFFE IDs and hints.
+    identities: Vec<(SpiffeId, String)>,
+    tainted_keys: Vec<String>,
+}
+
+impl TokenInputs {
+    pub(super) fn new(state: &AgentState, identities: &[WorkloadIdentity]) -> Self {
+        let entries = identities.iter().map(|one| &one.entry.entry);
+        let keys = state.trust_bundle().into_iter().flat_map(|own| &own.jwt);
+        let tainted = keys.filter(|key| state.is_jwt_authority_withdrawn(key.kid()));
+        Self {
+            identities: entries
+                .map(|entry| (entry.spiffe_id.clone(), entry.hint.clone()))
+                .collect(),
+            tainted_keys: tainted.map(|key| key.kid().to_owned()).collect(),
+        }
+    }
 }
 
 impl MessageContents {
@@ -35,6 +59,7 @@ impl MessageContents {
             svids: svids.collect(),
             bundles: federated.chain(state.trust_bundle().cloned()).collect(),
             is_post_quantum_only: identities.iter().any(|one| one.is_post_quantum_only),
+            token_inputs: TokenInputs::default(),
         }
     }
 
@@ -67,8 +92,9 @@ impl MessageContents {
         pending: &[&WorkloadIdentity],
         splay: Duration,
     ) -> Option<Duration> {
-        let withdraws =
-            self.has_withdrawn_svid(identities) || self.has_authority_missing_from(next);
+        let withdraws = self.has_withdrawn_svid(identities)
+            || self.has_authority_missing_from(next)
+            || self.token_inputs.identities != next.token_inputs.identities;
         let is_incomplete = pending
             .iter()
             .any(|one| next.svids.is_empty() || self.svids.iter().any(|(id, _)| one.has_id(id)));

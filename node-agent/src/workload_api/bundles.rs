@@ -71,4 +71,8 @@ impl MessageRenderer for JwtBundlesRenderer {
     fn needs_svids(&self) -> bool {
         false
     }
+
+    fn announces_outdated_tokens(&self) -> bool {
+        true
+    }
 }

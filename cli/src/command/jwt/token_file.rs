@@ -1,8 +1,10 @@
 //! Writes a JWT-SVID to a file, for SDKs that read tokens from one.
 //!
 //! The file is replaced atomically and is never world-readable. It is removed when the agent withdraws the
-//! identity, but kept while the agent is unavailable.
+//! identity, but kept while the agent is unavailable. Every message on the JWT bundle stream causes a fetch, because the
+//! agent also sends one after a taint or a change of the process's entries.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,8 +18,9 @@ use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::UnverifiedJwtSvid;
 use mintmark_runtime::backoff::Backoff;
-use mintmark_runtime::disk::{FileOwner, MODE_SECRET};
+use mintmark_runtime::disk::{FileOwner, MODE_SECRET, READ_LEN_MAX};
 use mintmark_svid_files::export;
+use mintmark_workload_api::client::Client;
 use mintmark_workload_api::client::jwt::JwtToken;
 use mintmark_workload_api::error::ClientError;
 
@@ -46,13 +49,23 @@ impl TokenFile {
         Ok(Self { path, owner, mode })
     }
 
-    /// Replaces the file, and returns the token's expiry.
-    fn write(&self, token: &JwtToken, context: &Context) -> Result<Timestamp, Failure> {
-        context.write_with_owner(self.owner, &self.path, token.token.as_bytes(), self.mode)?;
-        let until = UnverifiedJwtSvid::parse(&token.token).map(|content| content.expires_at);
-        // The Workload API client has already parsed the token.
-        Ok(until.unwrap_or_else(|_| context.now()))
+    fn write(&self, token: &JwtToken, context: &Context) -> Result<(), Failure> {
+        context.write_with_owner(self.owner, &self.path, token.token.as_bytes(), self.mode)
     }
+
+    fn contains(&self, token: &JwtToken, context: &Context) -> bool {
+        let found = context
+            .host
+            .disk
+            .read_untrusted_file(&self.path, READ_LEN_MAX, false);
+        found.is_ok_and(|file| file.content == token.token.as_bytes())
+    }
+}
+
+fn expiry(token: &JwtToken, context: &Context) -> Timestamp {
+    // The Workload API client has already parsed the token.
+    UnverifiedJwtSvid::parse(&token.token)
+        .map_or_else(|_| context.now(), |content| content.expires_at)
 }
 
 /// The audience and subject of a requested token.
@@ -64,17 +77,10 @@ pub struct TokenRequest<'a> {
 }
 
 impl TokenRequest<'_> {
-    async fn fetch(self, context: &Context) -> Result<JwtToken, Result<ClientError, Failure>> {
-        let mut client = workload_api::client(&context.args, &context.host)
-            .await
-            .map_err(Err)?;
-        let tokens = client.fetch_jwt(self.audience, self.spiffe_id).await;
-        let first = tokens.map_err(Ok)?.into_iter().next();
-        first.ok_or_else(|| {
-            Ok(ClientError::NoIdentity(
-                "the agent returned no token".to_owned(),
-            ))
-        })
+    async fn fetch(self, client: &mut Client) -> Result<JwtToken, ClientError> {
+        let tokens = client.fetch_jwt(self.audience, self.spiffe_id).await?;
+        let first = tokens.into_iter().next();
+        first.ok_or_else(|| ClientError::NoIdentity("the agent returned no token".to_owned()))
     }
 
     /// Writes a token once, and returns it with its expiry.
@@ -83,9 +89,11 @@ impl TokenRequest<'_> {
         file: &TokenFile,
         context: &Context,
     ) -> Result<(JwtToken, Timestamp), Failure> {
-        let fetched = self.fetch(context).await;
-        let token = fetched.map_err(|error| self.into_failure(error))?;
-        let until = file.write(&token, context)?;
+        let mut client = workload_api::client(&context.args, &context.host).await?;
+        let fetched = self.fetch(&mut client).await;
+        let token = fetched.map_err(|error| token_fetch_failure(self.spiffe_id, &error))?;
+        file.write(&token, context)?;
+        let until = expiry(&token, context);
         Ok((token, until))
     }
 
@@ -95,77 +103,101 @@ impl TokenRequest<'_> {
         file: &TokenFile,
         context: &Context,
     ) -> Result<(), Failure> {
-        let (mut complaints, mut pauses) = (
-            RetryWarnings::default(),
-            Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
-        );
-        let mut is_written = false;
-        let mut denial = None;
+        let mut updater = TokenFileUpdater {
+            request: self,
+            file,
+            context,
+            is_written: false,
+            warnings: RetryWarnings::default(),
+            backoff: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
+        };
         loop {
-            // A banned agent exits, so it may not repeat its denial.
-            let fetched = match denial {
-                Some(error) => Err(Ok(error)),
-                None => self.fetch(context).await,
-            };
-            let pause = match fetched {
-                Ok(token) => match file.write(&token, context) {
-                    Ok(until) => {
-                        is_written = true;
-                        complaints.reset();
-                        pauses.reset();
-                        // The agent returns tokens with at least half of their TTL remaining.
-                        until
-                            .since(context.now())
-                            .checked_div(2)
-                            .unwrap_or(RETRY_DELAY)
-                            .max(RETRY_DELAY)
-                    }
-                    Err(failure) if !is_written => return Err(failure),
-                    Err(failure) => {
-                        complaints.warn_once(&failure, "trying again");
-                        pauses.next_delay(draw_u64(&*context.host.entropy))
-                    }
-                },
-                Err(error) => {
-                    let is_withdrawn = matches!(error, Ok(ClientError::NoIdentity(_)));
-                    let is_final = matches!(&error, Ok(error) if !error.is_retryable());
-                    let failure = self.into_failure(error);
-                    if is_withdrawn && is_written {
-                        // A withdrawn token must not be used.
-                        context.remove(&file.path)?;
-                    } else if is_final && !is_withdrawn {
-                        return Err(failure);
-                    }
-                    complaints.warn_once(&failure, "trying again");
-                    pauses.next_delay(draw_u64(&*context.host.entropy))
+            let delay = match workload_api::client(&context.args, &context.host).await {
+                Ok(client) => {
+                    let error = Box::pin(updater.follow(client)).await?;
+                    updater.handle_error(&error)?
                 }
+                Err(failure) => updater.retry_delay(&failure),
             };
-            let change = Box::pin(wait_for_withdrawal(context));
-            denial = tokio::time::timeout(pause, change).await.ok().flatten();
-        }
-    }
-
-    fn into_failure(self, error: Result<ClientError, Failure>) -> Failure {
-        match error {
-            Ok(error) => token_fetch_failure(self.spiffe_id, &error),
-            Err(failure) => failure,
+            tokio::time::sleep(delay).await;
         }
     }
 }
 
-/// Waits until the JWT keys change or their stream ends. Returns the denial if the process has no identity left.
-async fn wait_for_withdrawal(context: &Context) -> Option<ClientError> {
-    if let Ok(mut client) = workload_api::client(&context.args, &context.host).await
-        && let Ok(mut bundles) = client.watch_jwt_bundles().await
-        && bundles.next().await.is_ok()
-    {
-        return bundles
-            .next()
-            .await
-            .err()
-            .filter(ClientError::is_no_identity);
+struct TokenFileUpdater<'a> {
+    request: TokenRequest<'a>,
+    file: &'a TokenFile,
+    context: &'a Context,
+    is_written: bool,
+    warnings: RetryWarnings,
+    backoff: Backoff,
+}
+
+impl TokenFileUpdater<'_> {
+    /// Updates the file until the bundle stream ends, and returns the reason. The stream opens before the first fetch,
+    /// so that no change is missed.
+    async fn follow(&mut self, mut client: Client) -> Result<ClientError, Failure> {
+        let mut changes = match client.watch_jwt_bundles().await {
+            Ok(changes) => changes,
+            Err(error) => return Ok(error),
+        };
+        let mut change = changes.next().await;
+        loop {
+            if let Err(error) = change {
+                return Ok(error);
+            }
+            change = tokio::select! {
+                biased;
+                change = changes.next() => change,
+                Err(failure) = self.renew_forever(&mut client) => return Err(failure),
+            };
+        }
     }
-    std::future::pending().await
+
+    async fn renew_forever(&mut self, client: &mut Client) -> Result<Infallible, Failure> {
+        loop {
+            let delay = match self.request.fetch(client).await {
+                Ok(token) => self.store(&token)?,
+                Err(error) => self.handle_error(&error)?,
+            };
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Writes a token unless the file already has it, and returns the delay before the next fetch.
+    fn store(&mut self, token: &JwtToken) -> Result<Duration, Failure> {
+        let context = self.context;
+        if !self.is_written {
+            self.file.write(token, context)?;
+        } else if !self.file.contains(token, context)
+            && let Err(failure) = self.file.write(token, context)
+        {
+            return Ok(self.retry_delay(&failure));
+        }
+        self.is_written = true;
+        self.warnings.reset();
+        self.backoff.reset();
+        // The agent returns tokens with at least half of their TTL remaining.
+        Ok((expiry(token, context).since(context.now()) / 2).max(RETRY_DELAY))
+    }
+
+    /// Removes a withdrawn token, and returns the delay before the next attempt. Fails if the error is permanent.
+    fn handle_error(&mut self, error: &ClientError) -> Result<Duration, Failure> {
+        let failure = token_fetch_failure(self.request.spiffe_id, error);
+        if !error.is_no_identity() && !error.is_retryable() {
+            return Err(failure);
+        }
+        if error.is_no_identity() && self.is_written {
+            self.context.remove(&self.file.path)?;
+        }
+        Ok(self.retry_delay(&failure))
+    }
+
+    fn retry_delay(&mut self, failure: &Failure) -> Duration {
+        self.warnings.warn_once(failure, "trying again");
+        self.backoff
+            .next_delay(draw_u64(&*self.context.host.entropy))
+    }
 }
 
 /// Converts a fetch error to a failure. Acting on behalf of a user requires a delegation from that user, so creating an
