@@ -1,6 +1,7 @@
 //! `mintmark agent`: runs an agent and manages attested nodes.
 
 mod attested;
+mod ban;
 mod listing;
 mod lookup;
 mod prune;
@@ -10,22 +11,18 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
 use mintmark_client::approvals::send_with_approval;
-use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::Failure;
-use mintmark_client::notice::print_note;
 #[cfg(feature = "daemons")]
 use mintmark_daemon_commands::{agent_init, daemon};
-use mintmark_proto::header::BAN_NOTE_HEADER;
 use mintmark_proto::mintmark::node::v1::{ReadmitInstanceRequest, nodes_client::NodesClient};
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
-use tonic::transport::Channel;
 
 use self::attested::{AttestedAgent, with_sights};
 pub use self::lookup::find_agent;
 use self::prune::PruneArgs;
-use super::withdrawal::{Withdrawn, print_delays};
 
 /// Subcommands of `mintmark agent`.
 #[derive(Debug, Subcommand)]
@@ -123,24 +120,6 @@ pub async fn run(command: AgentCommand, context: &Context) -> Result<u8, Failure
     }
 }
 
-async fn ban(channel: Channel, id: &str, context: &Context) -> Result<(), Failure> {
-    let whole = find_agent(&channel, id).await?;
-    let id = spiffe_id_from_wire(&whole);
-    let asked = wire::BanAgentRequest { id: Some(whole) };
-    let mut client = AgentClient::new(channel.clone());
-    // `send_request` unwraps one response, and the notes are in the metadata.
-    let call = async { client.ban_agent(asked).await.map(tonic::Response::new) };
-    let response = send_request("ban the agent", call).await?;
-    context
-        .output
-        .print_record(&record! { "banned": id => label("banned") })?;
-    for note in response.metadata().get_all(BAN_NOTE_HEADER) {
-        print_note(note.to_str().unwrap_or_default());
-    }
-    print_delays(Withdrawn::Agent, channel, context).await;
-    Ok(())
-}
-
 async fn administer(command: AgentCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let mut client =
@@ -163,7 +142,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
             };
             context.output.print_record(&agent.describe(context.now()))
         }
-        AgentCommand::Ban { id } => ban(channel, &id, context).await,
+        AgentCommand::Ban { id } => ban::run(channel, &id, context).await,
         AgentCommand::Evict { id } => {
             let whole = find_agent(&channel, &id).await?;
             let id = spiffe_id_from_wire(&whole);

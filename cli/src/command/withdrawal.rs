@@ -35,7 +35,7 @@ pub async fn print_delays(withdrawn: Withdrawn, channel: Channel, context: &Cont
 }
 
 /// Lists the authorities, unless the caller's roles forbid it. The attempt would then be audited as a denial.
-async fn readable_authorities(channel: Channel) -> Option<Vec<Authority>> {
+pub async fn readable_authorities(channel: Channel) -> Option<Vec<Authority>> {
     let mut sign_in = SignInClient::new(channel.clone());
     let request = sign_in.who_am_i(WhoAmIRequest {});
     let who = send_request("identify the caller", request).await.ok()?;
@@ -48,7 +48,7 @@ async fn readable_authorities(channel: Channel) -> Option<Vec<Authority>> {
     Some(response.authorities)
 }
 
-fn describe_delays(
+pub fn describe_delays(
     withdrawn: Withdrawn,
     authorities: Option<&[Authority]>,
     now: Timestamp,

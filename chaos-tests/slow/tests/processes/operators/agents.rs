@@ -59,3 +59,17 @@ fn agents_whose_svids_expired_are_removed_once_and_the_others_stay() {
     assert_eq!(answer(directory, &prune), json!([]), "it is gone");
     assert_eq!(answer(directory, &["agent", "list"]), json!([]));
 }
+
+#[test]
+fn the_expiry_that_a_ban_reports_covers_the_svid_of_a_deleted_entry() {
+    let dev = DevCluster::start(&["--ca-ttl", "720h"]);
+    let (id, entry) = dev.register("web", &["--x509-svid-ttl", "100h"]);
+    let fetch = ["x509", "fetch", "--spiffe-id", &id];
+    wait::wait_until("the SVID is issued", PATIENCE, || {
+        dev.run(&fetch).status.success().then_some(())
+    });
+    let expiry = dev.json(&fetch)[0]["not_after_unix"].as_i64().unwrap();
+    dev.json(&["entry", "delete", &entry]);
+    let ban = dev.json(&["agent", "ban", &dev.endpoints().node_alias()]);
+    assert_eq!(ban["svids_expire_by_unix"], expiry);
+}

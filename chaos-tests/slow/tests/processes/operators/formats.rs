@@ -102,7 +102,12 @@ fn every_command_prints_json_and_yaml_that_say_the_same() {
         assert_eq!(json, yaml, "{command:?}");
     }
     let denied = json(&dev, &["agent", "ban", agent]);
-    assert_eq!(denied, serde_json::json!({"banned": agent}));
+    assert_eq!(denied["banned"], agent);
+    assert!(denied["svids_expire_by_unix"].is_i64(), "{denied}");
+    assert_eq!(
+        denied["end_access_command"],
+        "mintmark authority rotate --wait"
+    );
     let denied = yaml(&dev, &["agent", "evict", agent]);
     assert_eq!(denied, serde_json::json!({"evicted": agent}));
 }
