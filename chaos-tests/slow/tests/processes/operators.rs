@@ -27,6 +27,7 @@ mod remote;
 mod removal;
 mod searching;
 mod settings;
+mod sidecars;
 mod signing_in;
 mod slips;
 mod starting;
