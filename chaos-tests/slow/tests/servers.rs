@@ -19,8 +19,9 @@ pub(crate) mod site;
 use std::path::Path;
 use std::process::Command;
 
+use chaos_tests::real_processes::envoy::Envoy;
 use load::Client;
-use site::{Site, configure_nginx, guide, installed, port, spawn};
+use site::{Site, block_of, configure_nginx, guide, installed, port, spawn};
 
 #[test]
 fn nginx_takes_new_certificates_without_refusing_a_connection() {
@@ -36,6 +37,7 @@ fn nginx_takes_new_certificates_without_refusing_a_connection() {
     let _nginx = spawn(&mut command, &directory.join("log"));
     let client = Client::new(&site, &port);
     client.sees_rotations();
+    client.sees_connection_limits("stream");
     site.delete("web");
     client.sees_a_placeholder();
 }
@@ -56,8 +58,9 @@ fn haproxy_takes_new_certificates_without_refusing_a_connection() {
     );
     let config = directory.join("haproxy.cfg");
     let defaults =
-        "defaults\n    timeout client 10s\n    timeout connect 10s\n    timeout server 10s\n";
-    std::fs::write(&config, format!("{defaults}{frontend}\n")).unwrap();
+        "defaults\n    timeout client 60s\n    timeout connect 10s\n    timeout server 10s\n";
+    let global = guide("global", &[("5m", "5s")]);
+    std::fs::write(&config, format!("{global}{defaults}{frontend}\n")).unwrap();
     let pid_file = directory.join("pid");
     let signal = [
         "--combined",
@@ -77,8 +80,38 @@ fn haproxy_takes_new_certificates_without_refusing_a_connection() {
     let _haproxy = spawn(&mut command, &directory.join("log"));
     let client = Client::new(&site, &port);
     client.sees_rotations();
+    client.sees_connection_limits("stream");
     site.delete("web");
     client.sees_a_placeholder();
+}
+
+#[test]
+fn envoy_resumes_no_session_and_limits_the_age_of_connections() {
+    let (envoy, site, port) = (Envoy::install(), Site::new(), port());
+    let config = block_of(
+        "envoy",
+        "node: {id: proxy",
+        &[
+            (
+                "/path/from/mintmark/dev/public/api.sock",
+                &site.workload_socket(),
+            ),
+            ("port_value: 8443", &format!("port_value: {port}")),
+            ("duration: 300s", "duration: 3s"),
+        ],
+    );
+    let mut command = Command::new(envoy);
+    command.args([
+        "--disable-hot-restart",
+        "--concurrency",
+        "1",
+        "--config-yaml",
+        &config,
+    ]);
+    let _envoy = spawn(&mut command, &site.path("log"));
+    let client = Client::new(&site, &port);
+    client.sees_connection_limits("requests");
+    client.sees_connection_limits("stream");
 }
 
 #[test]
@@ -143,4 +176,10 @@ fn postgresql_takes_new_certificates_and_logs_clients_in_by_theirs() {
         psql.output().unwrap().status.success().then_some(())
     });
     Client::new(&site, &port).logs_in_while_certificates_rotate();
+    let terminate = guide("SELECT pg_terminate_backend", &[]);
+    let mut psql = as_postgres(
+        &binaries.join("psql"),
+        &["-h", folder, "-p", &port, "-c", &terminate],
+    );
+    assert!(psql.output().unwrap().status.success());
 }

@@ -83,6 +83,24 @@ impl Client {
         });
     }
 
+    /// Checks that the server resumes no session, and closes a connection with continuous `requests` or one `stream`.
+    pub fn sees_connection_limits(&self, traffic: &str) {
+        wait::wait_until("the server listens", PATIENCE, || {
+            std::net::TcpStream::connect(format!("127.0.0.1:{}", self.port)).ok()
+        });
+        let output = Command::new("python3")
+            .args(["-c", include_str!("connection_limits.py"), &self.port])
+            .arg(&self.tls)
+            .arg(traffic)
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+
     /// Waits until the server no longer presents its SVID.
     pub fn sees_a_placeholder(&self) {
         let address = format!("127.0.0.1:{}", self.port);

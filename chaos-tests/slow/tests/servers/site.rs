@@ -44,6 +44,10 @@ impl Site {
         format!("spiffe://{}/{name}", self.dev.endpoints().trust_domain)
     }
 
+    pub fn workload_socket(&self) -> String {
+        self.dev.endpoints().workload_socket.replace("unix://", "")
+    }
+
     /// Deletes the entry of an identity.
     pub fn delete(&self, name: &str) {
         self.dev.json(&["entry", "delete", &self.id(name)]);
@@ -107,10 +111,11 @@ pub fn installed(pattern: &str, package: &str) -> PathBuf {
 pub fn configure_nginx(directory: &Path, tls: &str, port: &str) -> PathBuf {
     std::fs::create_dir_all(directory).unwrap();
     let server = guide("server {", &[("/etc/nginx/tls", tls), ("8443", port)]);
+    let shutdown = guide("worker_shutdown_timeout", &[("5m", "5s")]);
     let here = directory.display();
     let config = directory.join("nginx.conf");
     let text = format!(
-        "daemon off; pid {here}/pid; error_log {here}/error.log;\nevents {{}}\nhttp {{\naccess_log off;\n\
+        "{shutdown}daemon off; pid {here}/pid; error_log {here}/error.log;\nevents {{}}\nhttp {{\naccess_log off;\n\
          client_body_temp_path {here}/a; proxy_temp_path {here}/b; fastcgi_temp_path {here}/c;\n\
          uwsgi_temp_path {here}/d; scgi_temp_path {here}/e;\n{server}\n}}\n"
     );
