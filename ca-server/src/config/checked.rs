@@ -248,7 +248,7 @@ impl RawConfig {
         let audit_archive = self.audit.check_archive(&self.data_dir, &mut faults);
         let upstream = self.upstream.as_ref();
         let upstream = upstream.map(|raw| raw.check(&mut |key, problem| faults.add(key, problem)));
-        let pq = self.check_pq(upstream.as_ref(), &mut faults);
+        let pq = self.check_pq(&mut faults);
         let backup = self.backup.as_ref();
         let backup = backup.and_then(|backup| check_backup(backup, &mut faults));
         let mut attestation = self
@@ -405,27 +405,11 @@ impl RawConfig {
         request
     }
 
-    fn check_pq(
-        &self,
-        upstream: Option<&UpstreamConfig>,
-        faults: &mut ConfigFaultCollector,
-    ) -> Option<PqMode> {
+    fn check_pq(&self, faults: &mut ConfigFaultCollector) -> Option<PqMode> {
         match self.settings.pq.as_deref()? {
             "off" => Some(PqMode::Off),
             "hybrid" => Some(PqMode::Hybrid),
-            "full" => {
-                if !matches!(
-                    upstream,
-                    None | Some(UpstreamConfig::Unset | UpstreamConfig::Disabled)
-                ) {
-                    faults.add(
-                        "settings.pq",
-                        "is full, which needs an ML-DSA root that the upstream CA cannot provide; \
-                         remove this key or the `upstream` section",
-                    );
-                }
-                Some(PqMode::Full)
-            }
+            "full" => Some(PqMode::Full),
             other => {
                 faults.add(
                     "settings.pq",

@@ -72,11 +72,10 @@ pub enum Step {
     SteadyMonths,
 }
 
-/// Pairs that `docs/incompatible-features.md` excludes, and the two sizes of a cluster.
-const EXCLUSIVE: [(Feature, Feature); 3] = [
+/// Pairs that need clusters of different sizes.
+const EXCLUSIVE: [(Feature, Feature); 2] = [
     (Feature::OneServer, Feature::SeveralServers),
     (Feature::OneServer, Feature::NonVoter),
-    (Feature::Upstream, Feature::PostQuantum),
 ];
 
 fn all<T: clap::ValueEnum>() -> impl Iterator<Item = T> {
@@ -151,16 +150,12 @@ impl History {
         }
     }
 
-    /// Ten gaps of at least a year, among two of every other step. Odd seeds have an upstream CA instead of `--pq full`.
+    /// Ten gaps of at least a year, among two of every other step. Only odd seeds have an upstream CA.
     pub fn ten_years(seed: u64) -> Self {
-        let omitted = if seed.is_multiple_of(2) {
-            Feature::Upstream
-        } else {
-            Feature::PostQuantum
-        };
+        let omitted = seed.is_multiple_of(2).then_some(Feature::Upstream);
         let mut steps: Vec<Step> = all().chain(all()).chain([Step::YearsOff; 8]).collect();
         steps.shuffle(&mut SmallRng::seed_from_u64(seed));
-        let features = all().filter(|one| ![Feature::OneServer, omitted].contains(one));
+        let features = all().filter(|one| *one != Feature::OneServer && Some(*one) != omitted);
         Self {
             features: features.collect(),
             steps,

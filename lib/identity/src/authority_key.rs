@@ -11,13 +11,14 @@ use crate::key_manager::{KeyAlgorithm, KeyError, SigningKey};
 
 /// The format version that [`AuthorityKey::to_bytes`] writes.
 const FORMAT_VERSION: u8 = 1;
+/// The version for a key that has an ML-DSA root but is not hybrid, whose second part would otherwise be ambiguous.
+const ROOT_ONLY_VERSION: u8 = 2;
 
 /// A P-256 key, paired with an ML-DSA-65 key for hybrid signatures. A JWT authority may have an RSA key instead.
 #[derive(Debug)]
 pub struct AuthorityKey {
     native: SigningKey,
     alternative: Option<SigningKey>,
-    /// Only a hybrid key can have one.
     post_quantum: Option<SigningKey>,
 }
 
@@ -75,9 +76,9 @@ impl AuthorityKey {
     /// Adds a separate ML-DSA-65 key for the authority's pure ML-DSA root.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`] unless this is a hybrid key, or [`KeyError::Failed`].
+    /// [`KeyError::Malformed`] for an RSA key, or [`KeyError::Failed`].
     pub fn with_post_quantum_key(mut self) -> Result<Self, KeyError> {
-        if !self.is_hybrid() {
+        if self.native.algorithm() == KeyAlgorithm::Rsa2048 {
             return Err(KeyError::Malformed);
         }
         self.post_quantum = Some(SigningKey::generate(KeyAlgorithm::MlDsa65)?);
@@ -132,7 +133,12 @@ impl AuthorityKey {
         // Allocate once: growing the buffer would leave copies of the key in memory that is never zeroized.
         let length = keys.iter().map(|key| key.len().saturating_add(2)).sum();
         let mut bytes = Zeroizing::new(Vec::with_capacity(1_usize.saturating_add(length)));
-        bytes.push(FORMAT_VERSION);
+        let is_root_only = self.post_quantum.is_some() && !self.is_hybrid();
+        bytes.push(if is_root_only {
+            ROOT_ONLY_VERSION
+        } else {
+            FORMAT_VERSION
+        });
         for pkcs8 in keys {
             let length = u16::try_from(pkcs8.len());
             let length = length.map_err(|_| KeyError::Failed("key is too long".to_owned()))?;
@@ -147,7 +153,9 @@ impl AuthorityKey {
     /// # Errors
     /// [`KeyError::Malformed`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, KeyError> {
-        let Some((&FORMAT_VERSION, mut rest)) = bytes.split_first() else {
+        let Some((version @ (&FORMAT_VERSION | &ROOT_ONLY_VERSION), mut rest)) =
+            bytes.split_first()
+        else {
             return Err(KeyError::Malformed);
         };
         let native = take(&mut rest)?;
@@ -157,9 +165,13 @@ impl AuthorityKey {
             true => Ok(None),
             false => SigningKey::from_pkcs8(KeyAlgorithm::MlDsa65, take(&mut rest)?).map(Some),
         };
-        let (alternative, post_quantum) = (next_ml_dsa()?, next_ml_dsa()?);
+        let (alternative, post_quantum) = if *version == ROOT_ONLY_VERSION {
+            (None, Some(next_ml_dsa()?.ok_or(KeyError::Malformed)?))
+        } else {
+            (next_ml_dsa()?, next_ml_dsa()?)
+        };
         let is_rsa = native.algorithm() == KeyAlgorithm::Rsa2048;
-        if rest.is_empty() && !(is_rsa && alternative.is_some()) {
+        if rest.is_empty() && !(is_rsa && (alternative.is_some() || post_quantum.is_some())) {
             Ok(Self {
                 native,
                 alternative,
@@ -192,6 +204,7 @@ mod tests {
             AuthorityKey::generate(true),
             AuthorityKey::generate_rsa(),
             AuthorityKey::generate(true).and_then(AuthorityKey::with_post_quantum_key),
+            AuthorityKey::generate(false).and_then(AuthorityKey::with_post_quantum_key),
         ];
         for key in kinds.map(Result::unwrap) {
             let again = AuthorityKey::from_bytes(&key.to_bytes().unwrap()).unwrap();
@@ -223,7 +236,7 @@ mod tests {
         longer.push(0);
         assert!(AuthorityKey::from_bytes(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = FORMAT_VERSION + 1;
+        newer[0] = ROOT_ONLY_VERSION + 1;
         assert!(AuthorityKey::from_bytes(&newer).is_err());
     }
 

@@ -81,6 +81,8 @@ pub const FORMAT_FUTURE_NODES: u32 = 8;
 
 /// First format in which federations and approval requests accept a bundle as large as the cluster's own can be.
 pub const FORMAT_LARGE_BUNDLES: u32 = 9;
+/// First format in which `--pq full` works with any upstream CA.
+pub const FORMAT_POST_QUANTUM_UPSTREAMS: u32 = 9;
 /// First format in which a new epoch can set cluster time back.
 pub const FORMAT_TIME_RESET: u32 = 9;
 /// First format in which a federation stores the pin of the partner's trust-domain key.
@@ -109,7 +111,9 @@ pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authorit
             one.tainted_at_ms,
             one.taint_spread_seconds,
         );
-        if !one.post_quantum_certificate.is_empty() {
+        if !one.post_quantum_certificate.is_empty() && !one.hybrid {
+            FORMAT_POST_QUANTUM_UPSTREAMS
+        } else if !one.post_quantum_certificate.is_empty() {
             FORMAT_POST_QUANTUM
         } else if one.proxy_svid_ttl_seconds != 0 {
             FORMAT_MESH_PROXIES

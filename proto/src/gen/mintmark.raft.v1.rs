@@ -994,6 +994,9 @@ pub struct RequestAuthority {
     pub key: ::core::option::Option<super::super::state::v1::VaultRecord>,
     #[prost(bool, tag = "4")]
     pub replace: bool,
+    /// since format 9: as in Authority
+    #[prost(bytes = "vec", tag = "5")]
+    pub post_quantum_certificate: ::prost::alloc::vec::Vec<u8>,
 }
 /// Prepares the requested authority. The chain begins with its certificate and ends with the root.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -396,6 +396,9 @@ pub struct AuthorityRequest {
     pub vault_record: ::prost::alloc::string::String,
     #[prost(int64, tag = "4")]
     pub created_at_ms: i64,
+    /// since format 9: as in Authority
+    #[prost(bytes = "vec", tag = "5")]
+    pub post_quantum_certificate: ::prost::alloc::vec::Vec<u8>,
 }
 /// An operator-initiated replacement of the authorities of some kinds, and of everything that they signed. Since format
 /// 3.

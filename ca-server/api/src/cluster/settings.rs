@@ -240,7 +240,6 @@ pub(crate) async fn update_settings(
     guard: &RequestGuard,
     proposer: Proposer,
     settings_update: &SettingsUpdate,
-    has_upstream: bool,
 ) -> Result<(Settings, Settings), ApiError> {
     let read = guard.consensus.read_index().await;
     read.map_err(|_| ApiError::StaleState)?;
@@ -252,15 +251,6 @@ pub(crate) async fn update_settings(
     }
     let predicted = |state: &State| state.precheck_settings(&proposer.actor, &after);
     check_accepted(&guard.consensus.read(predicted))?;
-    // The state knows about an upstream only after it has signed an authority.
-    if has_upstream && after.pq() == PqMode::Full && before.pq() != PqMode::Full {
-        let detail = "--pq full needs an ML-DSA root, which this server's upstream CA cannot provide; remove the \
-                      `upstream` section from the servers' configuration, or keep the current mode";
-        return Err(ApiError::Refused {
-            kind: Refusal::Conflict,
-            detail: detail.to_owned(),
-        });
-    }
     let body = command::Body::ChangeSettings(ChangeSettings {
         settings: Some(after.clone()),
         expected_revision: before.revision,

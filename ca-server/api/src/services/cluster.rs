@@ -504,9 +504,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             .authorize(&request, Action::ChangeSettings)
             .await?;
         let wanted = SettingsUpdate::try_from(request.get_ref())?;
-        let has_upstream = self.rotation.has_upstream();
-        let changed =
-            settings::update_settings(&self.guard, permit.proposer(), &wanted, has_upstream);
+        let changed = settings::update_settings(&self.guard, permit.proposer(), &wanted);
         let (before, after) = changed.await?;
         self.rotation.run_now();
         Ok(Response::new(wire::ChangeSettingsResponse {

@@ -126,7 +126,7 @@ pub(super) fn create_authority(
 }
 
 /// Adds the ML-DSA root if the settings require one. It is self-signed even if an upstream CA signed the authority,
-/// so that ML-DSA workloads keep their identities when an upstream is configured later.
+/// because a classical signature above it could be forged.
 fn complete_authority(
     spec: &NewAuthoritySpec<'_>,
     mut authority: Authority,
@@ -158,7 +158,7 @@ pub(super) async fn create_intermediate_authority(
     host: &Host,
 ) -> Result<NewAuthority, UpstreamError> {
     let wanted = Validity::issued_at(spec.now, Duration::from_secs(spec.settings.ca_ttl_seconds));
-    let hybrid = spec.settings.pq() != PqMode::Off;
+    let hybrid = upstream.pinned()?.signs_hybrid(spec.settings.pq());
     let (trust_domain, subject) = (spec.trust_domain, spec.subject());
     let (key, chain) =
         upstream::certify_new_key(upstream, trust_domain, wanted, subject, hybrid, host).await?;

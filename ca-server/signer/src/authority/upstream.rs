@@ -27,6 +27,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::svid::x509::authority::post_quantum_authority;
 use mintmark_identity::svid::x509::portability::check_portable_anchor;
 use mintmark_identity::svid::x509::{
     CaCertificate, CaSubject, LeafRequest, LeafSubject, Serial, Usage, prepare_leaf,
@@ -206,20 +207,31 @@ struct RequestedKey {
     key: Zeroizing<Vec<u8>>,
     spki: Vec<u8>,
     csr: Vec<u8>,
+    /// Empty unless one was requested.
+    ml_dsa_root: Vec<u8>,
 }
 
 fn request_offline_key(
     trust_domain: &TrustDomain,
     subject: &CaSubject,
+    ml_dsa_root_validity: Option<Validity>,
     entropy: &dyn Entropy,
 ) -> Result<RequestedKey, String> {
     let text = |error: &dyn std::error::Error| describe_with_causes(error);
-    let key = AuthorityKey::generate(false).map_err(|error| text(&error))?;
+    let mut key = AuthorityKey::generate(false).map_err(|error| text(&error))?;
+    let mut ml_dsa_root = Vec::new();
+    if let Some(validity) = ml_dsa_root_validity {
+        key = key.with_post_quantum_key().map_err(|error| text(&error))?;
+        ml_dsa_root =
+            post_quantum_authority(trust_domain, &key, Serial::draw(entropy), validity, subject)
+                .map_err(|error| text(&error))?;
+    }
     let csr = request::offline_csr(key.native(), trust_domain, Serial::draw(entropy), subject);
     Ok(RequestedKey {
         key: key.to_bytes().map_err(|error| text(&error))?,
         spki: key.native().spki_der().to_vec(),
         csr: csr.map_err(|error| text(&error))?,
+        ml_dsa_root,
     })
 }
 

@@ -25,7 +25,7 @@ use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, When};
 use crate::core::event::Event;
-use crate::core::format::FORMAT_OFFLINE_CA;
+use crate::core::format::{FORMAT_OFFLINE_CA, FORMAT_POST_QUANTUM_UPSTREAMS};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 const IMPORT_ACTION: &str = "authority.import";
@@ -51,9 +51,26 @@ impl State {
         request.created_at_ms < self.servers.last_departure_ms()
     }
 
+    /// Returns the ML-DSA root that was created with the CSR, or no bytes if the mode needs none.
+    fn ml_dsa_root_to_import(&self, request: &AuthorityRequest) -> Decision<Vec<u8>> {
+        match self.require_settings()?.pq() {
+            PqMode::Off => Ok(Vec::new()),
+            PqMode::Full if self.format_version() >= FORMAT_POST_QUANTUM_UPSTREAMS => {
+                if request.post_quantum_certificate.is_empty() {
+                    return Err(conflict(
+                        "the CSR was created before `--pq full`, so it has no ML-DSA root. Start again with \
+                         `mintmark authority csr --new-key`",
+                    ));
+                }
+                Ok(request.post_quantum_certificate.clone())
+            }
+            _ => Err(CommandRefusal::other_kind_of_key()),
+        }
+    }
+
     /// Returns the authority that the import would store.
     fn check_import(&self, body: &ImportAuthority, now: Timestamp) -> Decision<Authority> {
-        let asked = imported_authority(body)?;
+        let mut asked = imported_authority(body)?;
         let request = self.authority_request();
         let Some(request) = request.filter(|one| one.public_key_spki == asked.public_key_spki)
         else {
@@ -66,9 +83,8 @@ impl State {
                  are safe, import with `--allow-exposed-key`",
             ));
         }
-        if self.require_settings()?.pq() != PqMode::Off {
-            return Err(CommandRefusal::other_kind_of_key());
-        }
+        asked.post_quantum_certificate = self.ml_dsa_root_to_import(request)?;
+        super::post_quantum::check_root(&asked)?;
         let latest_begin = now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX).unix_millis();
         if asked.not_before_ms > latest_begin || asked.not_after_ms <= now.unix_millis() {
             return Err(CommandRefusal::authority_not_valid_now());
@@ -122,7 +138,11 @@ impl State {
         self.check_vault_record(&key)?;
         let is_bounded = |part: &[u8]| (1..=AUTHORITY_PART_MAX).contains(&part.len());
         let is_new = self.vault_record(&key.name).is_none();
-        if !is_bounded(&body.csr) || !is_bounded(&body.public_key_spki) || !is_new {
+        if !is_bounded(&body.csr)
+            || !is_bounded(&body.public_key_spki)
+            || !is_new
+            || body.post_quantum_certificate.len() > AUTHORITY_PART_MAX
+        {
             return Err(CommandRefusal::invalid("the CSR or its key is invalid"));
         }
         if self.authority_request().is_some() && !body.replace {
@@ -136,6 +156,7 @@ impl State {
         let now_ms = context.now.unix_millis();
         let request = AuthorityRequest {
             csr: body.csr.clone(),
+            post_quantum_certificate: body.post_quantum_certificate.clone(),
             public_key_spki: body.public_key_spki.clone(),
             vault_record: key.name.clone(),
             created_at_ms: now_ms.max(self.servers.last_departure_ms()),
@@ -167,8 +188,9 @@ impl State {
         let id = authority.id.clone();
         let before = self.authority(&id).map_or("none", authority_state_name);
         self.authorities.request = None;
+        let reason = super::post_quantum::describe_root(&authority);
         self.authorities.put(authority);
-        self.record_authority_transition(context, &id, IMPORT_ACTION, before, "");
+        self.record_authority_transition(context, &id, IMPORT_ACTION, before, &reason);
         Ok(CommandResult::default())
     }
 }
@@ -204,7 +226,11 @@ impl ReplicatedCommand for RequestAuthority {
 
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_OFFLINE_CA,
+            min_format: if self.post_quantum_certificate.is_empty() {
+                FORMAT_OFFLINE_CA
+            } else {
+                FORMAT_POST_QUANTUM_UPSTREAMS
+            },
             senders: Vec::new(),
             permission: Needs::NoRole,
             review: Review::Exempt,

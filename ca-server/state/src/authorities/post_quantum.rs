@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::state::v1::{
 };
 
 use crate::State;
-use crate::core::format::FORMAT_POST_QUANTUM;
+use crate::core::format::{FORMAT_POST_QUANTUM, FORMAT_POST_QUANTUM_UPSTREAMS};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 /// The profile version of an X.509-SVID that has an ML-DSA-65 key and is signed by the ML-DSA root.
@@ -27,11 +27,19 @@ pub fn matches_post_quantum_mode(settings: &Settings, authority: &Authority) -> 
         AuthorityKind::X509 => settings.pq(),
         _ => PqMode::Off,
     };
-    authority.hybrid == (mode != PqMode::Off) && has_root(authority) == (mode == PqMode::Full)
+    match mode {
+        PqMode::Full => has_root(authority) && may_have_root(authority),
+        _ => !has_root(authority) && authority.hybrid == (mode == PqMode::Hybrid),
+    }
+}
+
+/// An intermediate is hybrid only if its upstream CA is.
+fn may_have_root(authority: &Authority) -> bool {
+    authority.hybrid || !authority.upstream_chain.is_empty()
 }
 
 pub(super) fn check_root(authority: &Authority) -> Decision<()> {
-    if !has_root(authority) || authority.hybrid && post_quantum_root(authority).is_some() {
+    if !has_root(authority) || may_have_root(authority) && post_quantum_root(authority).is_some() {
         return Ok(());
     }
     Err(CommandRefusal::invalid(
@@ -73,8 +81,11 @@ impl State {
     /// Checks that the cluster can enter or leave `full`.
     pub(crate) fn check_post_quantum_mode(&self, new: &Settings) -> Decision<()> {
         match (self.is_mode_full(), new.pq() == PqMode::Full) {
-            (false, true) if self.uses_upstream_ca() => {
-                Err(CommandRefusal::upstream_is_classical())
+            (false, true)
+                if self.format_version() < FORMAT_POST_QUANTUM_UPSTREAMS
+                    && self.uses_upstream_ca() =>
+            {
+                Err(CommandRefusal::post_quantum_upstream_needs_upgrade())
             }
             (true, false) => {
                 let mut blocking = self

@@ -505,9 +505,8 @@ refusals! {
          then wait until `mintmark authority list` shows the new authority as active";
     471 Invalid node_name_with_key_type(id)
         "{id} names a node, and its entries do not inherit a key type; set it on each entry under the node";
-    480 Conflict upstream_is_classical()
-        "--pq full needs an ML-DSA root, which the cluster's upstream CA cannot provide; set `upstream.none` on every \
-         server and wait for a self-signed authority to become active, or keep the current mode";
+    480 Conflict post_quantum_upstream_needs_upgrade()
+        "--pq full with an upstream CA needs format 9; upgrade all servers, then run `mintmark cluster finish-upgrade`";
     481 Conflict entries_need_post_quantum(count, first)
         "--pq full is needed by entries with key type ml-dsa-65 ({count} in total, including {first}); list them with \
          `mintmark entry list -o yaml`, and change their key type first";

@@ -329,7 +329,7 @@ fn prepare_governed_commands(cluster: &mut TestCluster) {
         csr: b"csr".to_vec(),
         public_key_spki: key_material(OFFLINE_KEY).spki.clone(),
         key: Some(record("authority/offline", 1)),
-        replace: false,
+        ..raft::RequestAuthority::default()
     };
     cluster.accept(local_actor(), Body::RequestAuthority(request));
 }

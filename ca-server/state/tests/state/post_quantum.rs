@@ -64,7 +64,7 @@ fn needs_successor(cluster: &TestCluster) -> bool {
 }
 
 #[test]
-fn full_is_refused_before_format_8_and_with_an_upstream_ca() {
+fn full_is_refused_before_format_8_and_with_an_upstream_ca_before_format_9() {
     let refused = at_format(7).apply(local_actor(), set_mode(PqMode::Full));
     assert_eq!(refused.result.refusal(), Refusal::Format);
 
@@ -74,6 +74,36 @@ fn full_is_refused_before_format_8_and_with_an_upstream_ca() {
     cluster.accept(server_actor(1), prepare(intermediate));
     let refused = cluster.refuse(local_actor(), set_mode(PqMode::Full), Refusal::Conflict);
     assert!(refused.detail.contains("upstream CA"), "{refused:?}");
+    cluster.accept(
+        server_actor(1),
+        Body::RaiseFormat(RaiseFormat { format: 9 }),
+    );
+    cluster.accept(local_actor(), set_mode(PqMode::Full));
+}
+
+#[test]
+fn only_an_intermediate_has_an_ml_dsa_root_without_being_hybrid() {
+    let upstream = vec![key_material(3).certificate.clone()];
+    for (format, upstream_chain, expected) in [
+        (8, upstream.clone(), Refusal::Format),
+        (9, Vec::new(), Refusal::Conflict),
+        (9, upstream, Refusal::Unspecified),
+    ] {
+        let mut cluster = at_format(format);
+        cluster.accept(local_actor(), set_mode(PqMode::Full));
+        let authority = Authority {
+            hybrid: false,
+            upstream_chain,
+            ..with_root(&cluster)
+        };
+        assert_eq!(
+            cluster
+                .apply(server_actor(1), prepare(authority))
+                .result
+                .refusal(),
+            expected
+        );
+    }
 }
 
 #[test]

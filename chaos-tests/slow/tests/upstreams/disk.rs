@@ -33,6 +33,41 @@ fn a_root_with_an_ml_dsa_key_issues_hybrid_svids() {
     });
 }
 
+/// Waits until classical SVIDs chain to `root.pem`, and ML-DSA SVIDs to a root in the bundle.
+fn wait_for_both_roots(site: &Site) {
+    site.wait_for_root("root");
+    let id = format!("{}/minted", site.cluster.endpoints().node_alias());
+    site.eventually(&format!(
+        "mintmark x509 mint --spiffe-id {id} --key-type ml-dsa-65 --write minted && \
+         mintmark bundle show --post-quantum > both.pem && mintmark x509 verify minted/svid.pem --bundle both.pem"
+    ));
+    site.eventually("mintmark report crypto | grep -E '^agents +yes'");
+}
+
+#[test]
+fn a_classical_upstream_and_pq_full_combine_in_either_order() {
+    isolated(&[], || {
+        for first in ["off", "full"] {
+            let mut site = Site::new(&["--x509-ttl", "20s", "--pq", first]);
+            site.root("root", P256, "");
+            site.start("server-1");
+            site.cluster.start("agent");
+            site.configure("server-1", &site.disk_table("root"));
+            site.restart("server-1");
+            site.wait_for_root("root");
+            site.shell.runs("mintmark cluster settings --pq full");
+            wait_for_both_roots(&site);
+
+            site.configure("server-1", &site.offline_table("root"));
+            site.restart("server-1");
+            site.ceremony("root", "signed.pem");
+            let imported = site.import("signed.pem");
+            site.eventually(&format!("mintmark x509 fetch -o json | grep {imported}"));
+            wait_for_both_roots(&site);
+        }
+    });
+}
+
 /// The key is in PKCS#1, as Vault exports it. The agent is of 0.3, and the client connects over TLS.
 #[test]
 fn the_previous_release_accepts_an_rsa_upstream_and_offline_roots_wait_for_the_upgrade() {

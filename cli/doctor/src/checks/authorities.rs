@@ -49,7 +49,7 @@ fn self_signed_ml_dsa_root(listed: &ListAuthoritiesResponse) -> Option<Finding> 
     Some(
         Finding::new("upstream", Severity::Info, what)
             .with_reason("parties that trust only the upstream root reject ML-DSA SVIDs")
-            .fix("give those parties the full bundle, or run `mintmark cluster settings --pq hybrid`"),
+            .fix("mintmark bundle show --post-quantum # give this bundle to those parties"),
     )
 }
 

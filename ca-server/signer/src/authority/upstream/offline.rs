@@ -3,9 +3,11 @@
 //! The imported certificate is the cluster's X.509 authority itself, so a path length of 0 suffices.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::svid::x509::Certificate;
+use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::{ImportAuthority, RequestAuthority};
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, PqMode};
 use mintmark_queries::compromise::is_requested_key_compromised;
@@ -19,6 +21,10 @@ use super::{
 use crate::authority::lifecycle::NewAuthoritySpec;
 use crate::authority::rotation::{AuthorityRotation, RotationError};
 use crate::vault::keyring::{RecordKind, SealedRecord};
+
+/// The ML-DSA root is created with the CSR, before the offline CA chooses the authority's lifetime, so it must outlast
+/// any such choice. It still leaves the bundle with its authority.
+const ML_DSA_ROOT_TTL: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// The PEM file containing the roots that an imported certificate may chain to.
 #[derive(Debug, Clone)]
@@ -53,7 +59,7 @@ impl AuthorityRotation {
             .consensus
             .read(|state| Some((state.trust_domain()?.clone(), state.settings()?.clone())))
             .ok_or(RotationError::NotInitialized)?;
-        if settings.pq() != PqMode::Off {
+        if settings.pq() == PqMode::Hybrid {
             return Err(RotationError::Refused(
                 "a CSR cannot carry the ML-DSA key of a hybrid authority: use a disk or key-service upstream, or run \
                  `mintmark cluster settings --pq off`"
@@ -66,7 +72,14 @@ impl AuthorityRotation {
             kind: AuthorityKind::X509,
             now: job.host.clock.now(),
         };
-        let requested = request_offline_key(&trust_domain, &spec.subject(), &*job.host.entropy);
+        let root_validity =
+            (settings.pq() == PqMode::Full).then(|| Validity::issued_at(spec.now, ML_DSA_ROOT_TTL));
+        let requested = request_offline_key(
+            &trust_domain,
+            &spec.subject(),
+            root_validity,
+            &*job.host.entropy,
+        );
         let requested = requested.map_err(RotationError::Refused)?;
         let name = format!("authority-{}", hex::encode(spki_sha256(&requested.spki)));
         let sealed = job
@@ -77,6 +90,7 @@ impl AuthorityRotation {
             public_key_spki: requested.spki,
             key: Some(sealed),
             replace,
+            post_quantum_certificate: requested.ml_dsa_root,
         })
     }
 

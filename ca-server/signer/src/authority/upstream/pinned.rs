@@ -7,6 +7,7 @@ use std::path::Path;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem;
 use mintmark_identity::svid::x509::{CaCertificate, Certificate};
+use mintmark_proto::mintmark::state::v1::PqMode;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
 
@@ -79,6 +80,11 @@ impl Pinned {
     #[must_use]
     pub fn is_hybrid(&self) -> bool {
         matches!(self, Self::Issuer(chain) if chain.iter().all(CaCertificate::is_hybrid))
+    }
+
+    /// Returns true if authorities must be hybrid in this mode. `full` relies on its own root, so it follows the upstream.
+    pub(crate) fn signs_hybrid(&self, mode: PqMode) -> bool {
+        mode == PqMode::Hybrid || mode == PqMode::Full && self.is_hybrid()
     }
 
     /// Returns true if an authority's issuer chain matches the pinned certificates.

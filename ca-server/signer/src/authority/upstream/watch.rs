@@ -57,15 +57,6 @@ pub struct UpstreamStatus {
 }
 
 impl AuthorityRotation {
-    /// Returns true if this server is configured with an upstream or offline CA.
-    #[must_use]
-    pub fn has_upstream(&self) -> bool {
-        matches!(
-            self.0.upstream,
-            UpstreamSetting::Offline(_) | UpstreamSetting::Authority(_)
-        )
-    }
-
     /// Keeps the credentials for the upstream CA alive and checks them. Returns only if there is no upstream.
     pub fn keep_upstream_credentials<'a>(
         &'a self,
@@ -132,7 +123,7 @@ struct Situation {
     needs_new_key: bool,
     /// When the running replacement was requested, or 0.
     replacement_at_ms: i64,
-    hybrid: bool,
+    pq: PqMode,
     /// The expiry time of the last authority that can sign. May be in the past.
     issuance_until: Option<Timestamp>,
 }
@@ -156,7 +147,7 @@ impl Situation {
                     state.may_authority_key_be_exposed(one) || state.should_replace_authority(one)
                 }),
                 replacement_at_ms: replacement.map_or(0, |one| one.started_at_ms),
-                hybrid: state.settings()?.pq() != PqMode::Off,
+                pq: state.settings()?.pq(),
                 issuance_until: until_ms.map(Timestamp::from_unix_millis),
             };
             let is_supported = state.format_version() >= FORMAT_EPOCHS;
@@ -279,7 +270,7 @@ impl Watch<'_> {
             UpstreamSetting::Offline(roots) => roots.read(&*self.job.host.disk)?,
             UpstreamSetting::Authority(upstream) => upstream.pinned()?,
         };
-        let usable = pinned.check_can_sign(situation.hybrid, situation.now);
+        let usable = pinned.check_can_sign(pinned.signs_hybrid(situation.pq), situation.now);
         if self.pinned.as_ref() != Some(&pinned) {
             (self.pinned, self.retry) = (Some(pinned), None);
         }
