@@ -32,6 +32,7 @@ use crate::{
     code,
     config::AttestationEvidence,
     connection::{Connection, ServerClient, machine::CallKind, timing::RETRY_FIRST},
+    grpc_status::is_classical_key_refused,
     log_check::AuditLogCheckQueue,
     metrics::Metrics,
     pinning::{PinnedTrustDomainKey, statement_status},
@@ -536,6 +537,13 @@ impl AgentSvidManager {
                     };
                     let seen = self.cache.current().bundle_epoch_and_sequence();
                     let pinned = &self.pinned_trust_domain_key;
+                    // A refused agent has no stream from which to learn that the cluster issues ML-DSA SVIDs.
+                    if is_classical_key_refused(&status) && !self.trust.is_post_quantum() {
+                        pinned
+                            .update_bundle(channel.clone(), &self.trust, seen)
+                            .await
+                            .ok();
+                    }
                     Err(pinned.discard_outdated_denial(status, channel, seen).await)
                 }
             });

@@ -17,6 +17,8 @@ use crate::{cache::state::AgentDenial, code};
 pub const SVID_SUPERSEDED_CODE: &str = "MM-1106";
 /// Error code for an agent SVID that the server cannot verify.
 const SVID_UNVERIFIABLE_CODE: &str = "MM-1104";
+/// Error code for an agent that must authenticate with ML-DSA.
+const CLASSICAL_KEY_CODE: &str = "MM-1109";
 /// Error code for a caller that presented no SVID.
 const UNAUTHENTICATED_CODE: &str = "MM-1101";
 /// The error code returned when a server sheds a request.
@@ -62,8 +64,14 @@ fn with_error_infos(grpc: Code, message: String, reasons: &[(&str, String)]) -> 
 pub fn is_svid_rejected(status: &Status) -> bool {
     matches!(
         mintmark_error_code(status).as_deref(),
-        Some(SVID_SUPERSEDED_CODE | SVID_UNVERIFIABLE_CODE)
+        Some(SVID_SUPERSEDED_CODE | SVID_UNVERIFIABLE_CODE | CLASSICAL_KEY_CODE)
     )
+}
+
+/// Returns true if the server refused the agent's key because the cluster requires ML-DSA.
+#[must_use]
+pub fn is_classical_key_refused(status: &Status) -> bool {
+    mintmark_error_code(status).as_deref() == Some(CLASSICAL_KEY_CODE)
 }
 
 /// Returns true if the server could not verify the agent's SVID, for example because it trusts a different set of

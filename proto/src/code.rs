@@ -79,6 +79,8 @@ codes! {
     RATE_LIMITED = 1107;
     /// The agent renews by attesting again.
     AGENT_MUST_REATTEST = 1108;
+    /// The caller must authenticate with ML-DSA.
+    CLASSICAL_CALLER = 1109;
     /// A field of the request is missing or malformed.
     INVALID_ARGUMENT = 1201;
     /// The request is too large.

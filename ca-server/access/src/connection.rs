@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
-use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::svid::x509::{Usage, VerifiedX509Svid, X509SvidError};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::network::ConnectionPeer;
@@ -121,11 +120,11 @@ impl ConnectionIdentity {
         }
     }
 
-    /// Returns true if the caller presented a valid SVID with an ML-DSA key.
+    /// Returns true if the caller presented a valid SVID under an ML-DSA root.
     #[must_use]
     pub fn is_post_quantum(&self) -> bool {
-        matches!(&self.unresolved_caller, UnresolvedCaller::Svid(svid, _)
-            if KeyAlgorithm::from_spki(&svid.public_key_spki) == Some(KeyAlgorithm::MlDsa65))
+        matches!((&self.unresolved_caller, &self.trust), (UnresolvedCaller::Svid(svid, _), Some(trust))
+            if svid_status::is_post_quantum(svid, trust))
     }
 
     /// Returns the caller's SVID, if it verified.
@@ -150,6 +149,11 @@ impl ConnectionIdentity {
                         format!("it expired at {end}"),
                         source.clone(),
                     );
+                }
+                let id = &svid.spiffe_id;
+                if !self.is_post_quantum() && svid_status::needs_post_quantum(id, state, now) {
+                    let denial = svid_status::ban_or_eviction(id, state);
+                    return Caller::with_classical_svid(id.clone(), denial, source.clone());
                 }
                 Caller::verified(svid, rights_of(svid, state, now), source.clone())
             }
@@ -243,6 +247,44 @@ mod tests {
     use mintmark_state::testing::TestCluster;
 
     use super::*;
+
+    #[test]
+    fn the_requirement_applies_to_a_connection_that_was_verified_earlier() {
+        use mintmark_proto::mintmark::raft::v1::{ChangeSettings, RaiseFormat, command::Body};
+        use mintmark_proto::mintmark::state::v1::{Entry, PqMode};
+        use mintmark_state::testing::{entry, local_actor, server_actor, settings};
+
+        let mut cluster = TestCluster::with_authorities();
+        cluster.accept(
+            server_actor(1),
+            Body::RaiseFormat(RaiseFormat { format: 9 }),
+        );
+        cluster.create(Entry {
+            admin: true,
+            ..entry("e1", "/node", "/a", &["unix:uid:1"])
+        });
+        let svid = Arc::new(crate::tests::svid("spiffe://example.org/a"));
+        let open = ConnectionIdentity {
+            trust: cluster.state.cluster_authorities(),
+            unresolved_caller: UnresolvedCaller::Svid(svid, String::new()),
+        };
+        for is_required in [false, true, false] {
+            let mut settings = settings();
+            settings.set_pq(PqMode::Full);
+            settings.require_post_quantum = is_required;
+            let change = ChangeSettings {
+                settings: Some(settings),
+                expected_revision: 0,
+            };
+            cluster.accept(local_actor(), Body::ChangeSettings(change));
+            let caller = open.caller(&cluster.state, Timestamp::from_unix_secs(30));
+            let denied = crate::decide(&caller, crate::Action::MintX509Svid).err();
+            assert_eq!(
+                denied.map(|denied| denied.reason()),
+                is_required.then_some("classical_key")
+            );
+        }
+    }
 
     #[test]
     fn a_verified_chain_is_reused_until_it_expires_or_trust_is_removed() {

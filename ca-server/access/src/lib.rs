@@ -17,7 +17,7 @@ pub mod permit;
 pub mod proposer;
 pub mod roles;
 pub mod site_policy;
-mod svid_status;
+pub mod svid_status;
 pub mod view;
 
 use mintmark_governance::role::Permission;
@@ -58,6 +58,17 @@ pub enum AccessDenied {
     /// The caller's SVID was not issued by an authority that this cluster trusts.
     #[error("the client certificate is not trusted: {problem}")]
     UntrustedSvid { action: Action, problem: String },
+    #[error(
+        "the cluster requires post-quantum callers, but this agent has a classical key. Upgrade the agent, remove any \
+         `broker` section and enrol the node again, or run `mintmark cluster settings --require-post-quantum=false` \
+         on a server"
+    )]
+    ClassicalAgent,
+    #[error(
+        "the cluster or your admin entry requires post-quantum, but you have a classical key. Run `mintmark login` with \
+         a current CLI, or use an SVID with key type ml-dsa-65"
+    )]
+    ClassicalOperator,
     /// The method is restricted to agents, and the calling agent's SVID was rejected.
     #[error("agent {agent} is not accepted")]
     Agent {
@@ -84,6 +95,7 @@ impl AccessDenied {
             Self::Forbidden { .. } => refusal_code(Refusal::NotAuthorized),
             Self::ExpiredSvid { .. } => "svid_lapsed",
             Self::UntrustedSvid { .. } => "foreign_authority",
+            Self::ClassicalAgent | Self::ClassicalOperator => "classical_key",
             Self::MissingRole { .. } => refusal_code(Refusal::OutOfRole),
             Self::Operator { source, .. } => match source {
                 OperatorDenial::Unknown | OperatorDenial::SignedOut => "signed_out",
@@ -128,6 +140,14 @@ pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
         CallerIdentity::UntrustedSvid(problem) => AccessDenied::UntrustedSvid {
             action,
             problem: problem.clone(),
+        },
+        CallerIdentity::ClassicalSvid { id, denial } => match *denial {
+            Some(source) => AccessDenied::Agent {
+                agent: id.clone(),
+                source,
+            },
+            None if id.is_agent() => AccessDenied::ClassicalAgent,
+            None => AccessDenied::ClassicalOperator,
         },
         CallerIdentity::Local => AccessDenied::Forbidden {
             action,

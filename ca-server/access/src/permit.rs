@@ -75,6 +75,12 @@ pub enum CallerIdentity {
     /// The caller's SVID was not signed by a trusted authority: its issuer was revoked, or is a different CA under the
     /// same root.
     UntrustedSvid(String),
+    /// The caller's SVID is valid, but grants nothing because ML-DSA is required.
+    ClassicalSvid {
+        id: SpiffeId,
+        /// Set for an agent that is also banned or evicted.
+        denial: Option<AgentDenial>,
+    },
     /// The caller presented a valid X.509-SVID.
     Svid {
         id: SpiffeId,
@@ -148,6 +154,17 @@ impl Caller {
         }
     }
 
+    pub(crate) fn with_classical_svid(
+        id: SpiffeId,
+        denial: Option<AgentDenial>,
+        source: String,
+    ) -> Self {
+        Self {
+            identity: CallerIdentity::ClassicalSvid { id, denial },
+            source,
+        }
+    }
+
     /// Creates a caller with a verified SVID.
     #[must_use]
     pub fn verified(svid: &VerifiedX509Svid, caller_rights: CallerRights, source: String) -> Self {
@@ -203,6 +220,7 @@ impl Caller {
         match &self.identity {
             CallerIdentity::Anonymous
             | CallerIdentity::ExpiredSvid(_)
+            | CallerIdentity::ClassicalSvid { .. }
             | CallerIdentity::UntrustedSvid(_) => {}
             CallerIdentity::Local => {
                 roles.insert(CallerRole::Local);
@@ -249,6 +267,7 @@ impl Caller {
             CallerIdentity::Local => "local".to_owned(),
             CallerIdentity::Anonymous
             | CallerIdentity::ExpiredSvid(_)
+            | CallerIdentity::ClassicalSvid { .. }
             | CallerIdentity::UntrustedSvid(_) => {
                 format!("address {}", self.rate_limit_address())
             }

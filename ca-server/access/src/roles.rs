@@ -252,6 +252,8 @@ actions! {
     CountIssuances = "mintmark.cluster.CountIssuances", ADMINS, Read;
     /// List upcoming expirations.
     ListExpiring = "mintmark.cluster.ListExpiring", ADMINS, Read;
+    /// List the callers with classical keys.
+    ListClassicalCallers = "mintmark.cluster.ListClassicalCallers", ADMINS, ReadClusterWide;
     /// Record the hash of a report in the audit log.
     RecordReport = "mintmark.compliance.RecordReport", ADMINS, Read;
     /// Confirm a grant until its next review.

@@ -6,6 +6,7 @@
 
 use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
@@ -42,6 +43,43 @@ pub fn check_agent_svid(
     } else {
         Err(AgentDenial::NotActive)
     }
+}
+
+/// Returns true if an agent without a record was removed, rather than lost in a restore.
+#[must_use]
+pub fn was_removed(agent: &SpiffeId, state: &State) -> bool {
+    let is_denied = state.epoch_start().is_none_or(|rebirth| {
+        let denied = &rebirth.denied_agents;
+        denied.iter().any(|one| one == agent.as_str())
+    });
+    is_denied || state.was_evicted(agent)
+}
+
+/// Returns the ban or eviction that an agent must learn of even if its key is refused, so that it stops serving.
+#[must_use]
+pub fn ban_or_eviction(id: &SpiffeId, state: &State) -> Option<AgentDenial> {
+    match state.agent_record(id) {
+        Some(node) => node.banned.then_some(AgentDenial::Banned),
+        None => (id.is_agent() && was_removed(id, state)).then_some(AgentDenial::NotAttested),
+    }
+}
+
+/// Returns true if an ML-DSA root signed an SVID that `trust` has verified. An ML-DSA key is not enough, because an
+/// attacker who forges a classical signature can certify any key.
+#[must_use]
+pub fn is_post_quantum(svid: &VerifiedX509Svid, trust: &ClusterAuthorities) -> bool {
+    let mut roots = trust.bundle().post_quantum.iter();
+    svid.authority_id == svid.anchor_id && roots.any(|root| root.id() == svid.anchor_id)
+}
+
+/// Returns true if the cluster, or every admin entry of this ID, requires post-quantum.
+pub(crate) fn needs_post_quantum(id: &SpiffeId, state: &State, now: Timestamp) -> bool {
+    let entries = state.entries_by_spiffe_id(id);
+    let mut admin = entries
+        .filter(|entry| entry.admin && entry.is_live(now))
+        .peekable();
+    state.requires_post_quantum()
+        || admin.peek().is_some() && admin.all(|entry| entry.require_post_quantum)
 }
 
 /// Returns the roles granted to an SVID's holder, or `None` if governance is not enabled. `key_sha256` is the hash of

@@ -313,6 +313,7 @@ const RIGHTS: &[(&str, &str)] = &[
     ("mintmark.cluster.FindAgents", "ASTDU"),
     ("mintmark.cluster.CountIssuances", "ASTDU"),
     ("mintmark.cluster.ListExpiring", "ASTDU"),
+    ("mintmark.cluster.ListClassicalCallers", "ASU"),
     ("mintmark.compliance.RecordReport", "ASTDU"),
     ("mintmark.compliance.ConfirmGrant", "A"),
     ("mintmark.compliance.OpenIncident", "AS"),

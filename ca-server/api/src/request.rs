@@ -8,6 +8,7 @@ pub mod admin_socket_uses;
 pub mod approval;
 mod bundle_size;
 pub mod caller;
+mod classical_keys;
 mod consistency;
 pub mod denials;
 pub mod error;

@@ -6,6 +6,7 @@
 pub mod access_paths;
 pub mod affected_agents;
 pub mod certificate_names;
+pub mod classical_callers;
 pub mod compromise;
 pub mod entry_delta;
 pub mod explain;

@@ -92,6 +92,12 @@ pub enum IssueError {
          in the pod"
     )]
     RequirementNotEnforceable,
+    /// The agent would replace its accepted key with one that servers refuse.
+    #[error(
+        "the cluster requires post-quantum callers, so an agent cannot switch to a classical key; remove the agent's \
+         `broker` section, or upgrade it"
+    )]
+    ClassicalAgentKey,
     /// The entry for an exchanged token was deleted or changed.
     #[error("the entry for this token was just deleted or changed: get a new token")]
     TokenExchangeEntryGone,

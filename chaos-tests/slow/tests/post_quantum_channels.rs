@@ -1,4 +1,4 @@
-//! Agents and operators follow `--pq full` in both directions, and none of them is locked out.
+//! Agents and operators follow `--pq full` in both directions, and only the last step locks any of them out.
 
 #![allow(
     clippy::unwrap_used,
@@ -6,6 +6,8 @@
     clippy::disallowed_methods,
     reason = "tests"
 )]
+
+mod last_step;
 
 use std::path::PathBuf;
 use std::process::Command;

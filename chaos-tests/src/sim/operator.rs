@@ -38,7 +38,7 @@ use super::agent::UID_BASE;
 use super::archive::{add_events, local_events};
 use super::attestor::first_entry_selectors;
 use super::federation::{FOREIGN_DOMAIN, delete_federation, federate};
-use super::post_quantum::migrate;
+use super::post_quantum::{migrate, require_post_quantum};
 use super::remote_operator::RoleTrial;
 use super::role_changes::{self, RoleChange};
 use super::server::TRUST_DOMAIN;
@@ -125,6 +125,8 @@ pub enum OperatorOrder {
     },
     /// Change the post-quantum setting and the key types of entries.
     Migrate(PqMode),
+    /// Refuse classical callers, unless that would lock one out.
+    RequirePostQuantum,
     /// Prepare a new X.509 authority.
     Rotate,
     /// Replace all authorities, as `mintmark authority rotate` does.
@@ -279,6 +281,7 @@ async fn obey(
         OperatorOrder::DeleteEntry { key } => delete(world, admin, key).await,
         OperatorOrder::DeleteFederation => delete_federation(admin).await,
         OperatorOrder::Migrate(mode) => Box::pin(migrate(world, admin, *mode)).await,
+        OperatorOrder::RequirePostQuantum => Box::pin(require_post_quantum(admin)).await,
         OperatorOrder::GiveSecret { key } => give_secret(world, admin, key).await,
         OperatorOrder::ReadEntry { key } => read(world, admin, key).await,
         OperatorOrder::Ban { agent } => {

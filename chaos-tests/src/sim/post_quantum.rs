@@ -40,6 +40,7 @@ pub(super) async fn migrate(
     }
     let request = ChangeSettingsRequest {
         pq: Some(mode.into()),
+        require_post_quantum: (mode != PqMode::Full).then_some(false),
         ..ChangeSettingsRequest::default()
     };
     ClusterClient::new(admin.clone())
@@ -48,6 +49,17 @@ pub(super) async fn migrate(
     if mode == PqMode::Full {
         set_key_types(world, admin, true).await?;
     }
+    Ok(OperatorAnswer::Done)
+}
+
+pub(super) async fn require_post_quantum(admin: &Channel) -> Result<OperatorAnswer, Status> {
+    let request = ChangeSettingsRequest {
+        require_post_quantum: Some(true),
+        ..ChangeSettingsRequest::default()
+    };
+    ClusterClient::new(admin.clone())
+        .change_settings(request)
+        .await?;
     Ok(OperatorAnswer::Done)
 }
 

@@ -27,6 +27,7 @@ const CLUSTER_FINDING_IDS: &[&str] = &[
     "agents",
     "agent-names",
     "classical-agents",
+    "entry-key-types",
     "node-attestors",
     "node-clocks",
     "node-clones",

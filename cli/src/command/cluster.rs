@@ -2,7 +2,7 @@
 
 mod compromise;
 mod migrate_kek;
-mod post_quantum;
+pub mod post_quantum;
 mod removal;
 pub mod settings;
 mod status;

@@ -76,6 +76,12 @@ impl KeyAlgorithm {
     }
 }
 
+/// Returns true if a DER SubjectPublicKeyInfo contains an ML-DSA-65 key.
+#[must_use]
+pub fn is_ml_dsa_key(spki: &[u8]) -> bool {
+    KeyAlgorithm::from_spki(spki) == Some(KeyAlgorithm::MlDsa65)
+}
+
 impl fmt::Display for KeyAlgorithm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())

@@ -81,6 +81,8 @@ pub const FORMAT_FUTURE_NODES: u32 = 8;
 
 /// First format in which federations and approval requests accept a bundle as large as the cluster's own can be.
 pub const FORMAT_LARGE_BUNDLES: u32 = 9;
+/// First format in which servers can refuse classical agents and operators.
+pub const FORMAT_POST_QUANTUM_CALLERS: u32 = 9;
 /// First format in which `--pq full` works with any upstream CA.
 pub const FORMAT_POST_QUANTUM_UPSTREAMS: u32 = 9;
 /// First format in which a new epoch can set cluster time back.

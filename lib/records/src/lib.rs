@@ -9,6 +9,7 @@
 )]
 
 pub mod action;
+pub mod agent_version;
 pub mod authority;
 pub mod changes;
 pub mod erased;

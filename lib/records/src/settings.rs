@@ -11,11 +11,12 @@ pub const RETENTION_FOREVER: &str = "forever";
 const KEEP_LOCAL_KEY: &str = "audit.keep_local";
 const KEEP_ARCHIVE_KEY: &str = "audit.keep_archive";
 const DROP_UNARCHIVED_KEY: &str = "audit.drop_unarchived";
+const REQUIRE_POST_QUANTUM_KEY: &str = "settings.require_post_quantum";
 
 /// Lists all settings as keys and values in configuration file syntax. The audit settings have no equivalent in the
 /// file.
 #[must_use]
-pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 21] {
+pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 22] {
     let provider = settings.provider.clone().unwrap_or_default();
     let duration = |seconds| DurationText(Duration::from_secs(seconds)).to_string();
     let kept = |seconds: u64| match seconds {
@@ -43,6 +44,10 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 21] {
         ("ttl.jwt_svid", duration(settings.jwt_svid_ttl_seconds)),
         ("ttl.agent_svid", duration(settings.agent_svid_ttl_seconds)),
         ("settings.pq", pq.to_owned()),
+        (
+            REQUIRE_POST_QUANTUM_KEY,
+            settings.require_post_quantum.to_string(),
+        ),
         ("settings.jwt_issuer", settings.jwt_issuer.clone()),
         ("settings.jwt_key", jwt_key.to_owned()),
         ("settings.jwt_key_life", jwt_key_life),
@@ -74,11 +79,10 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 21] {
 /// Lists the settings for audit events and approvers. Settings added since format 8 are empty while they have their
 /// defaults, because earlier releases must compute the same events and sign the same text.
 #[must_use]
-pub fn recorded_key_values(settings: &Settings) -> [(&'static str, String); 21] {
+pub fn recorded_key_values(settings: &Settings) -> [(&'static str, String); 22] {
     to_key_values(settings).map(|(key, value)| match (key, value.as_str()) {
-        (KEEP_LOCAL_KEY | KEEP_ARCHIVE_KEY, RETENTION_FOREVER) | (DROP_UNARCHIVED_KEY, "false") => {
-            (key, String::new())
-        }
+        (KEEP_LOCAL_KEY | KEEP_ARCHIVE_KEY, RETENTION_FOREVER)
+        | (DROP_UNARCHIVED_KEY | REQUIRE_POST_QUANTUM_KEY, "false") => (key, String::new()),
         _ => (key, value),
     })
 }

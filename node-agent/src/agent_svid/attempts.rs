@@ -13,7 +13,7 @@ use crate::{
         failure::Failure,
         timing::{RETRY_FIRST, RETRY_MAX, SLOW_RETRY, jittered},
     },
-    grpc_status::mintmark_error_code,
+    grpc_status::{is_classical_key_refused, mintmark_error_code},
     pinning::is_key_mismatch,
 };
 
@@ -112,6 +112,9 @@ impl AttemptFailure {
             Failure::Overloaded(delay) => Self::Overloaded(delay),
             _ if is_key_mismatch(status) => Self::KeyMismatch(reason),
             failure if failure.ends_link() => Self::NoConnection(reason),
+            _ if is_classical_key_refused(status) => {
+                Self::Refused(RefusalReason::temporary(reason))
+            }
             // An outdated server denied the agent.
             _ if mintmark_error_code(status) == Some(STATEMENT_REFUSED.to_string()) => {
                 Self::Refused(RefusalReason::temporary(status.message().to_owned()))

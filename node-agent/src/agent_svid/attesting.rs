@@ -21,7 +21,9 @@ use crate::{
     code,
     connection::failure::Failure,
     csr::KeyWithCsr,
-    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, mintmark_error_code},
+    grpc_status::{
+        SVID_SUPERSEDED_CODE, agent_denial, is_classical_key_refused, mintmark_error_code,
+    },
 };
 
 /// Error code for evidence that cannot be confirmed because its verifier is unavailable.
@@ -95,7 +97,7 @@ impl AgentSvidManager {
             true => self.key_algorithm(),
             false => KeyAlgorithm::EcP256,
         };
-        let key = match renewal {
+        let mut key = match renewal {
             Some(key) => key,
             None => {
                 self.store
@@ -104,7 +106,18 @@ impl AgentSvidManager {
             }
         };
         let attestor: &dyn NodeAttestor = attestor.as_ref();
-        match attest_on_any_server(attestor, self, &key).await {
+        let mut attested = attest_on_any_server(attestor, self, &key).await;
+        // Servers refuse a classical key before they bind the evidence to it.
+        if attested.as_ref().is_err_and(is_classical_key_refused)
+            && self.key_algorithm() == KeyAlgorithm::MlDsa65
+        {
+            key = self
+                .store
+                .run(|store| store.next_key(KeyAlgorithm::MlDsa65, None))
+                .await?;
+            attested = attest_on_any_server(attestor, self, &key).await;
+        }
+        match attested {
             Ok(chain) => self.verify_issued_chain(chain, key, evidence).await,
             // Never fatal: the evidence may be accepted later, and stopping would deprive workloads of their SVIDs.
             Err(status) if attestor.can_reattest() => Err(self.refused_for_now(&status)),

@@ -17,7 +17,10 @@ use crate::{
     attestation::join_token::JoinTokenAttestor,
     connection::{Connection, agent_client},
     csr::KeyWithCsr,
-    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, is_too_large, mintmark_error_code},
+    grpc_status::{
+        SVID_SUPERSEDED_CODE, agent_denial, is_classical_key_refused, is_too_large,
+        mintmark_error_code,
+    },
 };
 
 /// Domain separator for the proof's signature.
@@ -172,5 +175,5 @@ fn is_refusal(status: &Status) -> bool {
         Code::NotFound,
         Code::InvalidArgument,
     ];
-    codes.contains(&status.code()) && !passes
+    codes.contains(&status.code()) && !passes || is_classical_key_refused(status)
 }

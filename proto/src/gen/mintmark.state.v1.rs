@@ -546,6 +546,9 @@ pub struct Settings {
     /// the log that may be archived although an earlier log has continued
     #[prost(string, tag = "96")]
     pub archive_writer: ::prost::alloc::string::String,
+    /// since format 9: agents and operators must authenticate with ML-DSA
+    #[prost(bool, tag = "320")]
+    pub require_post_quantum: bool,
     /// since format 4; absent: browser sign-in is disabled
     #[prost(message, optional, tag = "80")]
     pub provider: ::core::option::Option<Provider>,

@@ -8,10 +8,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mintmark_access::proposer::Proposer;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::validity::{RequestedTtls, TtlError, TtlPolicy};
 use mintmark_proto::mintmark::cluster::v1::{ChangeSettingsRequest, TextList};
 use mintmark_proto::mintmark::raft::v1::{ChangeSettings, Refusal, command};
 use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Provider, Settings};
+use mintmark_queries::classical_callers::classical_callers;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_state::State;
 
@@ -21,6 +24,9 @@ use crate::request::{RequestGuard, check_accepted};
 /// Maximum length of `iss`, which is in every token.
 const ISSUER_MAX: usize = 512;
 
+/// Maximum number of callers that a refusal names, since it must fit in a gRPC trailer.
+const NAMED_CALLERS_MAX: usize = 10;
+
 /// Default lifetime of the long-lived JWT keys used with external services.
 const DEFAULT_JWT_KEY_LIFE: Duration = Duration::from_hours(90 * 24);
 
@@ -29,6 +35,9 @@ const DEFAULT_JWT_KEY_LIFE: Duration = Duration::from_hours(90 * 24);
 pub struct SettingsUpdate {
     ttl: RequestedTtls,
     pq: Option<PqMode>,
+    require_post_quantum: Option<bool>,
+    /// Whether the requirement may lock out known callers.
+    force: bool,
     /// If empty, tokens have no issuer claim.
     jwt_issuer: Option<String>,
     development: Option<bool>,
@@ -125,6 +134,8 @@ impl TryFrom<&ChangeSettingsRequest> for SettingsUpdate {
                 upstream_remaining_ttl: None,
             },
             pq: pq.map_err(|_| ApiError::invalid("pq", "is unknown"))?,
+            require_post_quantum: wire.require_post_quantum,
+            force: wire.force,
             jwt_issuer: wire.jwt_issuer.clone(),
             development: wire.development,
             jwt_key: jwt_key.map_err(|_| ApiError::invalid("jwt_key", "is unknown"))?,
@@ -185,6 +196,9 @@ impl SettingsUpdate {
             jwt_svid_ttl_seconds: ttl.jwt_svid.as_secs(),
             agent_svid_ttl_seconds: ttl.agent_svid.as_secs(),
             pq: self.pq.map_or(settings.pq, Into::into),
+            require_post_quantum: self
+                .require_post_quantum
+                .unwrap_or(settings.require_post_quantum),
             jwt_issuer: jwt_issuer.clone(),
             development: self.development.unwrap_or(settings.development),
             revision: settings.revision,
@@ -220,6 +234,57 @@ impl SettingsUpdate {
 }
 
 impl SettingsUpdate {
+    /// Refuses a new post-quantum requirement that would lock out callers. `apply()` does not check this, because a
+    /// restore must reapply the requirement regardless.
+    pub(crate) fn check_lockout(&self, state: &State, now: Timestamp) -> Result<(), ApiError> {
+        if self.require_post_quantum != Some(true) || state.requires_post_quantum() {
+            return Ok(());
+        }
+        let refuse = |detail: String| {
+            Err(ApiError::Refused {
+                kind: Refusal::Conflict,
+                detail,
+            })
+        };
+        if !state.issues_post_quantum() {
+            let detail = "--require-post-quantum would lock out every caller, because no ML-DSA root is active; set \
+                          --pq full first, and wait until `mintmark authority list` shows the new authority as active";
+            return refuse(detail.to_owned());
+        }
+        let callers = classical_callers(state, now);
+        let count = callers
+            .agents
+            .len()
+            .saturating_add(callers.privileged_ids.len());
+        if count == 0 || self.force {
+            return Ok(());
+        }
+        let agents = callers.agents.iter().filter_map(|id| {
+            let id = SpiffeId::parse(id).ok()?;
+            let name = state.node_ids(&id).next().unwrap_or(&id).path();
+            let note = if state.is_departed_agent(&id) {
+                " (offline)"
+            } else {
+                ""
+            };
+            Some(format!("node {name}{note}"))
+        });
+        let named = Vec::from_iter(
+            callers
+                .privileged_ids
+                .iter()
+                .cloned()
+                .chain(agents)
+                .take(NAMED_CALLERS_MAX),
+        );
+        refuse(format!(
+            "--require-post-quantum would lock out callers with classical keys ({count} in total): {}. \
+             `mintmark report crypto -o wide` lists all, with the reasons. Migrate them, or lock them out with \
+             `mintmark cluster settings --require-post-quantum --force`",
+            named.join(", ")
+        ))
+    }
+
     fn jwt_key_life(&self, key: JwtKey, before: &Settings) -> u64 {
         let wanted = self.jwt_key_life_seconds;
         let usual = DEFAULT_JWT_KEY_LIFE.as_secs();
@@ -251,6 +316,10 @@ pub(crate) async fn update_settings(
     }
     let predicted = |state: &State| state.precheck_settings(&proposer.actor, &after);
     check_accepted(&guard.consensus.read(predicted))?;
+    let now = guard.host.clock.now();
+    guard
+        .consensus
+        .read(|state| settings_update.check_lockout(state, now))?;
     let body = command::Body::ChangeSettings(ChangeSettings {
         settings: Some(after.clone()),
         expected_revision: before.revision,

@@ -11,7 +11,7 @@ use mintmark_identity::svid::x509::VerifiedX509Svid;
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_state::State;
 
-/// Returns the connection's SVID, if it verifies.
+/// Returns the connection's SVID, if it verifies and the cluster accepts its algorithm.
 #[must_use]
 pub fn verified_svid(
     info: Option<&ConnectionInfo>,
@@ -19,7 +19,9 @@ pub fn verified_svid(
     now: Timestamp,
 ) -> Option<Arc<VerifiedX509Svid>> {
     let trust = consensus.read(State::cluster_authorities);
-    ConnectionIdentity::from_connection(trust, info, now).into_svid()
+    let identity = ConnectionIdentity::from_connection(trust, info, now);
+    let is_accepted = identity.is_post_quantum() || !consensus.read(State::requires_post_quantum);
+    identity.into_svid().filter(|_| is_accepted)
 }
 
 /// Resolves the caller of a request.

@@ -163,7 +163,9 @@ impl DenialRecorder {
     /// Records an authorization failure. Callers without a valid identity are only counted by the
     /// rate limits, because their denials carry little information.
     pub fn record(&self, caller: &Caller, action: Action, denied: &AccessDenied) {
-        let CallerIdentity::Svid { id, .. } = caller.identity() else {
+        let (CallerIdentity::Svid { id, .. } | CallerIdentity::ClassicalSvid { id, .. }) =
+            caller.identity()
+        else {
             return;
         };
         self.note(&DenialGroup {

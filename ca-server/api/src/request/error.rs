@@ -470,6 +470,9 @@ fn denied_codes(denied: &AccessDenied) -> (Code, GrpcCode) {
             (code::AGENT_NOT_ACTIVE, GrpcCode::PermissionDenied)
         }
         AccessDenied::UntrustedSvid { .. } => (code::FOREIGN_AUTHORITY, GrpcCode::PermissionDenied),
+        // Agents of every release treat this as an outage: they keep their caches, and retry.
+        AccessDenied::ClassicalAgent => (code::CLASSICAL_CALLER, GrpcCode::Unavailable),
+        AccessDenied::ClassicalOperator => (code::CLASSICAL_CALLER, GrpcCode::PermissionDenied),
         AccessDenied::MissingRole { .. } => (code::OUT_OF_ROLE, GrpcCode::PermissionDenied),
         AccessDenied::Operator { source, .. } => {
             let code = match source {
@@ -520,6 +523,7 @@ fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
         | IssueError::RequirementNotEnforceable => {
             (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument)
         }
+        IssueError::ClassicalAgentKey => denied_codes(&AccessDenied::ClassicalAgent),
         IssueError::TokenExchangeEntryGone => (code::DENIED_MEANWHILE, GrpcCode::PermissionDenied),
         IssueError::ServerBehindCaller => (code::BEHIND, GrpcCode::Unavailable),
         IssueError::NotReady => (code::NOT_READY, GrpcCode::Unavailable),

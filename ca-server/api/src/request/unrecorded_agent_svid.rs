@@ -6,6 +6,7 @@
 //! from those that were removed deliberately.
 
 use mintmark_access::proposer::Proposer;
+use mintmark_access::svid_status::{is_post_quantum, was_removed};
 use mintmark_access::{AccessDenied, AgentDenial};
 use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -73,7 +74,10 @@ impl UnrecordedAgentSvid {
             state.trust_from_authorities(|one| !is_distrusted(state, one), vouched_authorities)?;
         let svid = trust.verify(&chain, at, Usage::Client).ok()?;
         let is_proven = svid.public_key_spki == proven_spki;
-        is_proven.then(|| Self::new(&svid)).flatten()
+        let is_accepted = !state.requires_post_quantum() || is_post_quantum(&svid, &trust);
+        (is_proven && is_accepted)
+            .then(|| Self::new(&svid))
+            .flatten()
     }
 }
 
@@ -109,14 +113,7 @@ impl RequestGuard {
                 ..
             }
         );
-        let is_denied = |state: &State| {
-            let in_lost_time = state.epoch_start().is_none_or(|rebirth| {
-                let denied = &rebirth.denied_agents;
-                denied.iter().any(|one| one == agent.as_str())
-            });
-            in_lost_time || state.was_evicted(agent)
-        };
-        if !is_unknown || self.consensus.read(is_denied) {
+        if !is_unknown || self.consensus.read(|state| was_removed(agent, state)) {
             return original_error;
         }
         ApiError::InvalidResumeProof(

@@ -125,6 +125,8 @@ impl AgentService {
             let limited = self.guard.rate_limit_attested_node(&evidence.agent_id);
             limited.inspect_err(count_failure)?;
         }
+        self.guard
+            .check_attestation_key(&evidence.agent_id, csr.public_key_spki())?;
         let outcome = self
             .admit(caller, &evidence, &key_sha256, presented_key)
             .await;

@@ -29,6 +29,7 @@ use mintmark_proto::mintmark::raft::v1::{
     MigrateKek, RevokeAuthority, RevokeJoinToken, TaintAuthority, command,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Entry};
+use mintmark_queries::classical_callers::classical_callers;
 use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_signer::{AdmissionKeys, AuditLogKey};
 use mintmark_state::State;
@@ -455,6 +456,19 @@ impl wire::cluster_server::Cluster for ClusterService {
         let asked = request.get_ref();
         let items = lookup::list_expiring(&self.guard, &caller, &permit, asked).await;
         Ok(Response::new(wire::ListExpiringResponse { items }))
+    }
+
+    async fn list_classical_callers(
+        &self,
+        request: Request<wire::ListClassicalCallersRequest>,
+    ) -> Result<Response<wire::ClassicalCallers>, Status> {
+        let action = Action::ListClassicalCallers;
+        let (caller, _permit) = self.guard.authorize(&request, action).await?;
+        let now = self.guard.host.clock.now();
+        let found = self
+            .guard
+            .scan_step(&caller, |state| classical_callers(state, now));
+        Ok(Response::new(found.await))
     }
 
     async fn finish_upgrade(

@@ -10,7 +10,7 @@ pub mod verifier;
 mod who_am_i;
 
 use mintmark_access::proposer::Proposer;
-use mintmark_access::{Action, Caller, CallerIdentity, Permit};
+use mintmark_access::{AccessDenied, Action, Caller, CallerIdentity, Permit};
 use mintmark_attestation::operator::SignInError;
 use mintmark_proto::mintmark::raft::v1::{Actor, EndSession, command};
 use mintmark_proto::mintmark::signin::v1 as wire;
@@ -130,6 +130,9 @@ impl wire::sign_in_server::SignIn for SignInService {
         request: Request<wire::WhoAmIRequest>,
     ) -> Result<Response<wire::WhoAmIResponse>, Status> {
         let (caller, _) = self.guard.authorize(&request, Action::WhoAmI).await?;
+        if matches!(caller.identity(), CallerIdentity::ClassicalSvid { .. }) {
+            return Err(ApiError::from(AccessDenied::ClassicalOperator).into());
+        }
         let answer = who_am_i::describe_caller(&self.guard, &self.names, &caller);
         Ok(Response::new(answer))
     }

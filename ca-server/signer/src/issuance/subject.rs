@@ -10,6 +10,7 @@ use std::time::Duration;
 use mintmark_governance::operator::OperatorId;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, KeyType, RegistrationEntry};
+use mintmark_identity::key_manager::is_ml_dsa_key;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedCsr};
 use mintmark_identity::validity::{TtlPolicy, Validity};
@@ -167,10 +168,10 @@ impl SvidSubject {
             }
             Self::Agent {
                 id,
-                presented_serial,
+                presented_serial: serial,
             } => {
                 let validity = Validity::issued_at(now, policy.agent_svid);
-                Ok(ResolvedSubject::of_agent(id, *presented_serial, validity))
+                Ok(ResolvedSubject::of_agent(id, *serial, state, validity))
             }
             Self::Server { node_id, dns_names } => {
                 let id = SpiffeId::server_id(state.trust_domain().ok_or(IssueError::NotReady)?);
@@ -225,6 +226,10 @@ impl ResolvedSubject {
         if self.require_post_quantum && matches!(self.subject, intent::Subject::Pod(_)) {
             return Err(IssueError::RequirementNotEnforceable);
         }
+        let is_agent = matches!(self.subject, intent::Subject::Agent(_));
+        if self.require_post_quantum && is_agent && !is_ml_dsa_key(csr.public_key_spki()) {
+            return Err(IssueError::ClassicalAgentKey);
+        }
         match self.key_type {
             Some(key_type) if !key_type.accepts(csr.key_type()) => {
                 Err(IssueError::WrongKeyType(key_type))
@@ -233,13 +238,21 @@ impl ResolvedSubject {
         }
     }
 
-    fn of_agent(id: &SpiffeId, presented_serial: Option<Serial>, validity: Validity) -> Self {
+    fn of_agent(
+        id: &SpiffeId,
+        presented_serial: Option<Serial>,
+        state: &State,
+        validity: Validity,
+    ) -> Self {
         let presented_serial = presented_serial.map(|serial| serial.as_bytes().to_vec());
         let subject = intent::AgentSubject {
             agent_id: id.to_string(),
             presented_serial: presented_serial.unwrap_or_default(),
         };
-        Self::new(id.clone(), validity, intent::Subject::Agent(subject))
+        Self {
+            require_post_quantum: state.requires_post_quantum(),
+            ..Self::new(id.clone(), validity, intent::Subject::Agent(subject))
+        }
     }
 
     fn of_server(id: SpiffeId, node_id: u64, validity: Validity) -> Self {

@@ -64,6 +64,13 @@ impl State {
                 .is_some_and(has_root)
     }
 
+    /// Returns true if agents and operators must authenticate with ML-DSA.
+    #[must_use]
+    pub fn requires_post_quantum(&self) -> bool {
+        self.settings()
+            .is_some_and(|settings| settings.require_post_quantum)
+    }
+
     fn is_mode_full(&self) -> bool {
         self.settings()
             .is_some_and(|settings| settings.pq() == PqMode::Full)
@@ -80,6 +87,9 @@ impl State {
 
     /// Checks that the cluster can enter or leave `full`.
     pub(crate) fn check_post_quantum_mode(&self, new: &Settings) -> Decision<()> {
+        if new.require_post_quantum && new.pq() != PqMode::Full {
+            return Err(CommandRefusal::requirement_needs_full_mode());
+        }
         match (self.is_mode_full(), new.pq() == PqMode::Full) {
             (false, true)
                 if self.format_version() < FORMAT_POST_QUANTUM_UPSTREAMS

@@ -242,11 +242,16 @@ impl State {
             self.operators.end_sso_sessions(context.now);
             self.approvals.void_all_requests(context.now);
         }
+        let starts_refusing = settings.require_post_quantum && !self.requires_post_quantum();
         if let Some(cluster) = &mut self.cluster {
             cluster.settings = settings;
             cluster.ttls = ttls;
         }
         self.refresh_bundle(context);
+        if starts_refusing {
+            // An idle stream authorizes its agent again only when there is something to send.
+            self.announce_cluster_trust(context);
+        }
         self.append_leaf(
             context,
             leaf_with_subject(context, "settings.change", subject),

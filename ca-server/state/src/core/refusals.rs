@@ -510,6 +510,8 @@ refusals! {
     481 Conflict entries_need_post_quantum(count, first)
         "--pq full is needed by entries with key type ml-dsa-65 ({count} in total, including {first}); list them with \
          `mintmark entry list -o yaml`, and change their key type first";
+    482 Conflict requirement_needs_full_mode()
+        "--require-post-quantum needs --pq full; enable that mode first, or leave it with --require-post-quantum=false";
 
     // Revocation of join tokens.
     360 NotFound no_join_token(id) "join token {id} does not exist or has expired";

@@ -169,3 +169,25 @@ fn the_root_is_published_before_it_signs_and_entries_keep_the_mode_on() {
     let refused = cluster.refuse(local_actor(), set_mode(PqMode::Off), Refusal::Conflict);
     assert!(refused.detail.contains("/web"), "{refused:?}");
 }
+
+#[test]
+fn refusing_classical_callers_needs_format_9_and_full_and_is_audited() {
+    let require = |pq: PqMode| {
+        Body::ChangeSettings(ChangeSettings {
+            settings: Some(Settings {
+                pq: pq.into(),
+                require_post_quantum: true,
+                ..settings()
+            }),
+            expected_revision: 0,
+        })
+    };
+    let refused = at_format(8).apply(local_actor(), require(PqMode::Full));
+    assert_eq!(refused.result.refusal(), Refusal::Format);
+    let mut cluster = at_format(9);
+    let event = last_leaf(&cluster.accept(local_actor(), require(PqMode::Full)));
+    assert!(format!("{event:?}").contains("settings.require_post_quantum"));
+    cluster.refuse(local_actor(), require(PqMode::Hybrid), Refusal::Conflict);
+    cluster.accept(local_actor(), set_mode(PqMode::Off));
+    assert!(!cluster.state.requires_post_quantum());
+}

@@ -2,7 +2,7 @@
 dev
 ENTRY=$(query '.[] | select(.spiffe_id | contains("/user/")).id' entry list)
 replace ENTRY_ID "$ENTRY"
-reports() { eventually "mintmark report crypto | grep -E '^$1 +$2 '"; }
+reports() { eventually "mintmark report crypto | grep -E '^$1 +$2\b'"; }
 # holds FILE ML-DSA CLASSICAL: waits for a workload's file to have that many keys. OpenSSL 3.0 prints only the OID of ML-DSA-65.
 holds() { eventually "[ \"\$(count_keys $1)\" = '$2 $3' ]"; }
 count_keys() {
@@ -21,6 +21,9 @@ holds svid 1 0
 reports entries no
 follow guides/post-quantum '3. Require post-quantum peers'
 holds bundle 1 0
+reports 'accepted SVIDs' no
+follow guides/post-quantum '4. Refuse classical callers'
+reports 'accepted SVIDs' yes
 follow guides/post-quantum 'Track the migration'
 printed "^entries  *yes .*$ENTRY"
 follow guides/post-quantum 'Roll back'

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_proto::mintmark::state::v1::PqMode;
+use mintmark_state::State;
 
 use super::Simulation;
 use crate::invariant::InvariantViolation;
@@ -19,19 +20,46 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 impl Simulation<'_> {
     /// In one run of three, the faults start after the first migration.
     pub(super) fn migrate_before_faults(&mut self) -> Result<(), InvariantViolation> {
-        match self.plan.shape.post_quantum && self.plan.shape.seed.is_multiple_of(3) {
-            true => self.migrate(PqMode::Full),
-            false => Ok(()),
+        if self.plan.shape.post_quantum && self.plan.shape.seed.is_multiple_of(3) {
+            self.migrate_completely()?;
         }
+        Ok(())
     }
 
-    /// Ends with `full`, so that the remaining phases run under it.
+    /// Ends with a complete migration, so that the remaining phases run under it.
     pub(super) fn check_migrations(&mut self) -> Result<(), InvariantViolation> {
         if !self.plan.shape.post_quantum {
             return Ok(());
         }
         self.migrate(PqMode::Off)?;
-        self.migrate(PqMode::Full)
+        self.migrate_completely()
+    }
+
+    /// Includes the last step, which servers accept only once every agent has an ML-DSA key.
+    fn migrate_completely(&mut self) -> Result<(), InvariantViolation> {
+        self.migrate(PqMode::Full)?;
+        // Nothing heals the winner of a race, which may have stopped and left a classical key on record.
+        if self.plan.shape.racers > 0 {
+            return Ok(());
+        }
+        let mut next_attempt = Duration::ZERO;
+        self.until(COMPLETES, MIGRATION_LIMIT, |this| {
+            let name = this.members().1[0].clone();
+            let is_done = this
+                .world
+                .lock()
+                .servers
+                .get(&name)
+                .is_some_and(|server| server.read(State::requires_post_quantum));
+            if is_done {
+                return this.heals();
+            }
+            if this.sim.elapsed() >= next_attempt {
+                next_attempt = this.sim.elapsed() + RETRY_INTERVAL;
+                this.order(&name, OperatorOrder::RequirePostQuantum);
+            }
+            Err(format!("{name} still accepts classical callers"))
+        })
     }
 
     /// Tells the oracle which authority each ML-DSA root belongs to.

@@ -20,7 +20,8 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::pagination::fetch_all;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
-use mintmark_proto::mintmark::cluster::v1::{AgentSight, Status};
+use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_proto::mintmark::cluster::v1::{AgentSight, ListClassicalCallersRequest, Status};
 use mintmark_proto::mintmark::state::v1::PqMode;
 use mintmark_proto::spire::agent::ListAgentsRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
@@ -80,11 +81,21 @@ pub async fn findings(
             )
             .fix(first.fix())
     });
-    let is_full = status
+    let full = status
         .settings
         .as_ref()
-        .is_some_and(|settings| settings.pq() == PqMode::Full);
-    let classical = is_full.then(|| classical_agents(&agents)).flatten();
+        .filter(|settings| settings.pq() == PqMode::Full);
+    let is_required = full.is_some_and(|settings| settings.require_post_quantum);
+    let classical = if is_required {
+        locked_out_agents(&agents)
+    } else {
+        full.and_then(|_| classical_agents(&agents))
+    };
+    let unserved = if classical.is_some() && !is_required {
+        unserved_entries(channel).await
+    } else {
+        None
+    };
     let missing: Vec<AgentSight> = agents.into_iter().filter(is_missing).collect();
     let mut connected = finding(status, &missing, config_path);
     if has_quorum {
@@ -100,6 +111,7 @@ pub async fn findings(
         .into_iter()
         .chain(shared_names)
         .chain(classical)
+        .chain(unserved)
         .chain(problems.unwrap_or_default())
         .collect()
 }
@@ -161,6 +173,44 @@ fn classical_agents(agents: &[AgentSight]) -> Option<Finding> {
             )
             .fix("upgrade the older agents; `mintmark agent list -o wide` shows which agents are post-quantum")
     })
+}
+
+fn locked_out_agents(agents: &[AgentSight]) -> Option<Finding> {
+    // An agent that has just joined is connected before its key type is recorded.
+    let refused = agents
+        .iter()
+        .filter(|agent| !agent.post_quantum && !agent.departed && !agent.connected);
+    let refused = Vec::from_iter(refused.map(described));
+    (!refused.is_empty()).then(|| {
+        let what = format!("servers refuse the classical keys of these agents: {}", summarize(&refused, ", "));
+        Finding::new("classical-agents", Severity::Warning, what)
+            .with_reason("the cluster requires post-quantum callers, so their workloads' SVIDs are not renewed")
+            .fix("mintmark cluster settings --require-post-quantum=false # until they have migrated; or upgrade and enrol them again")
+    })
+}
+
+/// Reports nothing if the server is too old for the query. The finding about classical agents remains.
+async fn unserved_entries(channel: Channel) -> Option<Finding> {
+    let mut client = ClusterClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let listed = client
+        .list_classical_callers(ListClassicalCallersRequest {})
+        .await;
+    let entries = listed.ok()?.into_inner().unserved_entries;
+    let first = entries.first()?;
+    let what = format!(
+        "these entries have key type ml-dsa-65, which some of their agents cannot deliver: {}",
+        summarize(&entries, ", ")
+    );
+    let fix = format!(
+        "mintmark entry update {first} --require-post-quantum=false --key-type ec-p256 # or upgrade its agents"
+    );
+    let reason =
+        "their workloads keep classical SVIDs and roots, and have no identity once those expire";
+    Some(
+        Finding::new("entry-key-types", Severity::Warning, what)
+            .with_reason(reason)
+            .fix(fix),
+    )
 }
 
 /// Fetches the presence of agents until `is_enough` returns true, or only departed nodes remain. Also returns the failure

@@ -24,6 +24,7 @@ use mintmark_proto::spire::types::{self, FederationRelationship};
 use super::entries;
 use super::plan::{Action, Change, Kind, Status, Target};
 use super::triage::{Verdict, encode, triage};
+use crate::command::cluster::post_quantum::check_requirement_stored;
 use crate::command::cluster::settings::warn_if_ignored;
 use crate::command::entry::changes::differences;
 use crate::command::entry::document::EntryDocument;
@@ -308,7 +309,9 @@ async fn send(
             let mut client = ClusterClient::new(channel);
             let call = async |request| client.change_settings(request).await;
             let answer = send_with_approval(context, operation, (**request).clone(), call).await?;
-            warn_if_ignored(request, &answer.after.unwrap_or_default());
+            let after = answer.after.unwrap_or_default();
+            warn_if_ignored(request, &after);
+            check_requirement_stored(request, &after)?;
         }
         Action::PutIssuer(request) => {
             let mut client = ExchangeClient::new(channel);

@@ -131,6 +131,9 @@ fn updated(old: &Settings, request: &ChangeSettingsRequest) -> Settings {
             .agent_svid_ttl_seconds
             .unwrap_or(old.agent_svid_ttl_seconds),
         pq: request.pq.unwrap_or(old.pq),
+        require_post_quantum: request
+            .require_post_quantum
+            .unwrap_or(old.require_post_quantum),
         jwt_issuer: request.jwt_issuer.unwrap_or(old.jwt_issuer),
         development: request.development.unwrap_or(old.development),
         revision: old.revision,

@@ -1,14 +1,37 @@
-//! The notes that `mintmark cluster settings` prints when it enters or leaves `--pq full`.
+//! Reports the outcome of changes to the post-quantum settings.
 
 use mintmark_cli_common::summary::summarize;
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_doctor::checks::agents::fetch_agents;
-use mintmark_proto::mintmark::cluster::v1::AgentSight;
-use mintmark_proto::mintmark::state::v1::PqMode;
+use mintmark_proto::mintmark::cluster::v1::{AgentSight, ChangeSettingsRequest};
+use mintmark_proto::mintmark::state::v1::{PqMode, Settings};
+use mintmark_records::agent_version::supports_ml_dsa;
 use tonic::transport::Channel;
 
-/// The first release whose agents use ML-DSA, as major and minor version.
-const FIRST_RELEASE: (u32, u32) = (0, 5);
+/// Fails if an older server ignored the requirement, so that no script assumes that it is enforced.
+pub fn check_requirement_stored(
+    request: &ChangeSettingsRequest,
+    after: &Settings,
+) -> Result<(), Failure> {
+    if !request.require_post_quantum() || after.require_post_quantum {
+        return Ok(());
+    }
+    let status = tonic::Status::failed_precondition(
+        "this server runs an older release, and ignored the setting",
+    );
+    Err(
+        Failure::from_status("require post-quantum callers", &status)
+            .with_next_step("upgrade all servers, then run `mintmark cluster finish-upgrade`"),
+    )
+}
+
+pub fn explain_requirement() {
+    print_note(
+        "servers now refuse classical agents and operators. Older sessions need `mintmark login`, and minted identities \
+         need --key-type ml-dsa-65. To undo this, run `mintmark cluster settings --require-post-quantum=false` on a server",
+    );
+}
 
 /// Prints what happens next, and which agents stay classical.
 pub async fn explain_change(before: PqMode, after: PqMode, channel: &Channel) {
@@ -49,14 +72,11 @@ pub async fn explain_change(before: PqMode, after: PqMode, channel: &Channel) {
 
 fn describe_if_classical(agent: &AgentSight) -> Option<String> {
     let version = &agent.agent_version;
-    let mut numbers = version
-        .split('.')
-        .map_while(|part| part.parse::<u32>().ok());
-    let kind = match numbers.next().zip(numbers.next()) {
+    let kind = match supports_ml_dsa(version) {
         _ if agent.post_quantum => return None,
         _ if !agent.streams => "SPIRE, or not connected yet".to_owned(),
-        Some(release) if release >= FIRST_RELEASE => return None,
-        Some(_) => format!("release {version}"),
+        Some(true) => return None,
+        Some(false) => format!("release {version}"),
         None => "unknown release".to_owned(),
     };
     Some(format!("{} ({kind})", agent.agent_id))

@@ -45,6 +45,13 @@ pub struct SettingsArgs {
     /// Post-quantum signature mode.
     #[arg(long, value_enum)]
     pq: Option<PostQuantumMode>,
+    /// Refuse agents and operators that authenticate with classical keys. Requires --pq full. Fails and lists the
+    /// callers that it would lock out, if there are any. Use `--require-post-quantum=false` to accept them again.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    require_post_quantum: Option<bool>,
+    /// Set --require-post-quantum even if it locks out callers, such as offline nodes.
+    #[arg(long, requires = "require_post_quantum")]
+    force: bool,
     /// Issuer (`iss` claim) of JWT-SVIDs. An empty string omits the claim.
     #[arg(long, value_name = "ISSUER")]
     jwt_issuer: Option<String>,
@@ -155,6 +162,8 @@ impl SettingsArgs {
             jwt_svid_ttl_seconds: seconds(self.ttl_jwt_svid),
             agent_svid_ttl_seconds: seconds(self.ttl_agent_svid),
             pq: self.pq.map(|pq| mode(pq).into()),
+            require_post_quantum: self.require_post_quantum,
+            force: self.force,
             jwt_issuer: self.jwt_issuer,
             development: self.development,
             jwt_key: self.jwt_key.map(|key| key.0.into()),
@@ -197,6 +206,7 @@ pub fn describe(settings: &Settings) -> Record {
         "jwt_svid_ttl": settings.jwt_svid_ttl_seconds;
         "agent_svid_ttl": settings.agent_svid_ttl_seconds;
         "pq": pq_name(settings);
+        "require_post_quantum": settings.require_post_quantum;
         "jwt_issuer": settings.jwt_issuer;
         "jwt_key": jwt_key => optional;
         "jwt_key_life": settings.jwt_key_life_seconds => omit_empty;
@@ -251,12 +261,16 @@ pub async fn run(args: SettingsArgs, context: &Context) -> Result<(), Failure> {
         Exit::Usage => failure.with_next_step(
             "rerun the command with compatible values; it can change several settings at once",
         ),
+        Exit::Conflict if asked.require_post_quantum() && failure.reason().contains("--force") => {
+            failure.with_next_step("mintmark report crypto -o wide")
+        }
         _ => failure,
     })?;
     let (before, after) = (
         answer.before.unwrap_or_default(),
         answer.after.unwrap_or_default(),
     );
+    post_quantum::check_requirement_stored(&asked, &after)?;
     let changed = diff_settings(&before, &after);
     let was_ignored = warn_if_ignored(&asked, &after);
     if changed.is_empty() && !was_ignored && !only_shows && !was_approved {
@@ -267,6 +281,9 @@ pub async fn run(args: SettingsArgs, context: &Context) -> Result<(), Failure> {
     }
     if asked.pq.is_some() {
         post_quantum::explain_change(before.pq(), after.pq(), &channel).await;
+    }
+    if after.require_post_quantum && !before.require_post_quantum {
+        post_quantum::explain_requirement();
     }
     let lines = to_key_values(&after).map(|(key, value)| {
         let was = changed.iter().find(|change| change.key == key);

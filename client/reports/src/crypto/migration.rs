@@ -10,7 +10,10 @@ use mintmark_client::pagination::fetch_all;
 use mintmark_identity::entry::KeyType;
 use mintmark_identity::selector::AGENT_ID_SELECTOR;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use mintmark_proto::mintmark::cluster::v1::{AgentSight, AgentState, FindAgentsRequest};
+use mintmark_proto::mintmark::cluster::v1::{
+    AgentSight, AgentState, ClassicalCallers, FindAgentsRequest, FoundAgent,
+    ListClassicalCallersRequest,
+};
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, PqMode};
 use mintmark_proto::spire::entry::ListEntriesRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -26,6 +29,10 @@ const PAGE_SIZE: i32 = 500;
 /// Whether something is post-quantum, and what blocks it.
 type Verdict = (&'static str, &'static str);
 const PROTECTED: Verdict = ("yes", "");
+const ACCEPTS_CLASSICAL: Verdict = (
+    "no",
+    "needs `mintmark cluster settings --require-post-quantum`",
+);
 
 /// The members of a channel that have the same verdict.
 #[derive(Debug)]
@@ -48,18 +55,28 @@ impl ChannelStatus {
     }
 }
 
-/// The agents with a valid SVID, and the entries other than node aliases.
+/// The agents with a valid SVID or a classical key that could resume, and the entries other than node aliases.
 #[derive(Debug, Default)]
 pub struct SvidHolders {
     /// `None` if the server is too old to list them.
     agents: Option<Vec<AgentSight>>,
     entries: Vec<Entry>,
+    /// `None` if the server is too old to list them.
+    classical: Option<ClassicalCallers>,
 }
 
 impl SvidHolders {
     pub async fn read(channel: &Channel) -> Result<Self, Failure> {
         let mut client =
             ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let classical = match client
+            .list_classical_callers(ListClassicalCallersRequest {})
+            .await
+        {
+            Ok(listed) => Some(listed.into_inner()),
+            Err(status) if status.code() == Code::Unimplemented => None,
+            Err(status) => return Err(Failure::from_status("list classical callers", &status)),
+        };
         let agents = fetch_all(async move |page_token| {
             let request = FindAgentsRequest {
                 page_size: PAGE_SIZE,
@@ -73,12 +90,13 @@ impl SvidHolders {
                 }
                 Err(status) => return Err(Failure::from_status("list agents", &status)),
             };
-            let agents = page.agents.into_iter();
-            let valid = agents
-                .filter(|one| !matches!(one.state(), AgentState::Expired | AgentState::Banned));
-            Ok((valid.map(|one| one.sight).collect(), page.next_page_token))
+            Ok((
+                page.agents.into_iter().map(Some).collect(),
+                page.next_page_token,
+            ))
         });
-        let agents = agents.await?.into_iter().collect();
+        let agents: Option<Vec<FoundAgent>> = agents.await?.into_iter().collect();
+        let agents = agents.map(|agents| relevant_agents(agents, classical.as_ref()));
         let mut client =
             EntryClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let entries = fetch_all(async move |page_token| {
@@ -104,7 +122,11 @@ impl SvidHolders {
                 .iter()
                 .all(|one| one.r#type != AGENT_ID_SELECTOR)
         });
-        Ok(Self { agents, entries })
+        Ok(Self {
+            agents,
+            entries,
+            classical,
+        })
     }
 
     pub fn key_types(&self, cluster: &ClusterWideFacts) -> BTreeSet<KeyType> {
@@ -114,6 +136,24 @@ impl SvidHolders {
         types.extend(self.entries.iter().map(key_type));
         types
     }
+}
+
+fn relevant_agents(
+    agents: Vec<FoundAgent>,
+    classical: Option<&ClassicalCallers>,
+) -> Vec<AgentSight> {
+    let resumable = classical.map(|callers| BTreeSet::from_iter(&callers.agents));
+    let relevant = agents.into_iter().filter_map(|agent| {
+        let state = agent.state();
+        agent.sight.filter(|sight| match state {
+            AgentState::Banned => false,
+            AgentState::Expired => resumable
+                .as_ref()
+                .map_or(!sight.post_quantum, |ids| ids.contains(&sight.agent_id)),
+            _ => true,
+        })
+    });
+    relevant.collect()
 }
 
 fn key_type(entry: &Entry) -> KeyType {
@@ -134,6 +174,7 @@ pub fn assess(cluster: &ClusterWideFacts, holders: &SvidHolders) -> Vec<ChannelS
         (PqMode::Full, false) => Some(("no", "the ML-DSA root is not active yet")),
         _ => Some(("no", "needs `mintmark cluster settings --pq full`")),
     };
+    let is_required = cluster.settings().require_post_quantum;
     let mut rows = group(
         "servers",
         &mut cluster.status.members.iter().map(|server| {
@@ -149,39 +190,39 @@ pub fn assess(cluster: &ClusterWideFacts, holders: &SvidHolders) -> Vec<ChannelS
             "agents",
             &mut agents.iter().map(|agent| {
                 (
-                    disabled.unwrap_or(agent_verdict(agent)),
+                    disabled.unwrap_or(agent_verdict(agent, is_required)),
                     agent.agent_id.clone(),
                 )
             }),
         )),
         None => rows.push(row("agents", ("no", "the servers need an upgrade"))),
     }
-    rows.push(row(
-        "operators",
-        disabled.unwrap_or((
-            "partly",
-            "sign-in, security keys, older sessions and older CLIs are classical",
-        )),
-    ));
-    rows.extend(group(
-        "entries",
-        &mut holders
-            .entries
-            .iter()
-            .map(|entry| (disabled.unwrap_or(entry_verdict(entry)), entry.id.clone())),
-    ));
+    rows.extend(caller_rows(holders, disabled, is_required));
+    rows.extend(entry_rows(holders, disabled, is_required));
     // A forged SVID of such an authority can administer the cluster.
     let forgeable = cluster.authorities.iter().filter(|one| {
         let is_trusted = matches!(
             one.state(),
             AuthorityState::Published | AuthorityState::Active | AuthorityState::Old
         );
-        is_trusted && one.kind() == AuthorityKind::X509 && !one.hybrid
+        is_trusted && one.kind() == AuthorityKind::X509 && !one.hybrid && !is_required
     });
-    let verdict = disabled.unwrap_or(("no", "needs `mintmark authority rotate`"));
+    // Under a classical upstream CA, the next authority is not hybrid either.
+    let verdict = |has_root: bool| {
+        disabled.unwrap_or(if has_root {
+            ACCEPTS_CLASSICAL
+        } else {
+            ("no", "needs `mintmark authority rotate`")
+        })
+    };
     rows.extend(group(
         "classical authorities",
-        &mut forgeable.map(|one| (verdict, one.id.clone())),
+        &mut forgeable.map(|one| {
+            (
+                verdict(!one.post_quantum_certificate.is_empty()),
+                one.id.clone(),
+            )
+        }),
     ));
     rows.push(row(
         "backups",
@@ -197,11 +238,79 @@ pub fn assess(cluster: &ClusterWideFacts, holders: &SvidHolders) -> Vec<ChannelS
     rows
 }
 
-fn agent_verdict(agent: &AgentSight) -> Verdict {
+fn caller_rows(
+    holders: &SvidHolders,
+    disabled: Option<Verdict>,
+    is_required: bool,
+) -> Vec<ChannelStatus> {
+    let (accepted, operators) = if is_required {
+        (
+            PROTECTED,
+            "identity providers and security keys are classical",
+        )
+    } else {
+        (
+            ACCEPTS_CLASSICAL,
+            "sign-in, security keys, older sessions and older CLIs are classical",
+        )
+    };
+    let mut rows = vec![
+        row("accepted SVIDs", disabled.unwrap_or(accepted)),
+        row(
+            "enrolment",
+            disabled.unwrap_or(("partly", "platform evidence and CI tokens are classical")),
+        ),
+        row("operators", disabled.unwrap_or(("partly", operators))),
+    ];
+    let verdict = disabled.unwrap_or(("no", "its entries need `--key-type ml-dsa-65`"));
+    let ids = holders
+        .classical
+        .iter()
+        .flat_map(|callers| &callers.privileged_ids);
+    rows.extend(group(
+        "privileged workloads",
+        &mut ids.map(|id| (verdict, id.clone())),
+    ));
+    rows
+}
+
+/// Judges each entry by its fields, and then by the agents that deliver it.
+fn entry_rows(
+    holders: &SvidHolders,
+    disabled: Option<Verdict>,
+    is_required: bool,
+) -> Vec<ChannelStatus> {
+    let callers = || holders.classical.iter();
+    let unserved = BTreeSet::from_iter(callers().flat_map(|one| &one.unserved_entries));
+    let exposed = BTreeSet::from_iter(callers().flat_map(|one| &one.exposed_entries));
+    let verdict = |entry: &Entry| match entry_verdict(entry) {
+        _ if unserved.contains(&entry.id) && is_required => {
+            ("no", "one of its agents is locked out")
+        }
+        _ if unserved.contains(&entry.id) => {
+            ("no", "one of its agents cannot deliver ML-DSA SVIDs")
+        }
+        PROTECTED if holders.classical.is_none() => ("unknown", "the servers need an upgrade"),
+        PROTECTED if exposed.contains(&entry.id) => {
+            ("partly", "one of its agents has a classical key")
+        }
+        other => other,
+    };
+    let entries = holders.entries.iter();
+    group(
+        "entries",
+        &mut entries.map(|entry| (disabled.unwrap_or(verdict(entry)), entry.id.clone())),
+    )
+}
+
+fn agent_verdict(agent: &AgentSight, is_required: bool) -> Verdict {
     match (agent.post_quantum, agent.streams) {
         (true, _) => PROTECTED,
+        _ if is_required && !agent.connected => ("no", "locked out"),
         (false, false) => ("no", "SPIRE's agent does not support ML-DSA"),
-        (false, true) if !agent.connected => ("no", "offline"),
+        (false, true) if !agent.connected => {
+            ("no", "offline, and can resume with its classical key")
+        }
         (false, true) => (
             "no",
             "older than 0.5, serves brokers, or has not renewed yet",
@@ -273,7 +382,15 @@ mod tests {
                 entry("key", "ml-dsa-65", false),
                 entry("required", "ml-dsa-65", true),
                 federated,
+                entry("unserved", "ml-dsa-65", true),
+                entry("exposed", "ml-dsa-65", true),
             ],
+            classical: Some(ClassicalCallers {
+                agents: vec!["spire".to_owned()],
+                privileged_ids: vec!["admin".to_owned()],
+                unserved_entries: vec!["unserved".to_owned()],
+                exposed_entries: vec!["exposed".to_owned()],
+            }),
         };
         let members = |cluster: &ClusterWideFacts, status: &str| -> Vec<String> {
             let rows = assess(cluster, &holders).into_iter();
@@ -303,10 +420,10 @@ mod tests {
         };
         cluster.authorities = vec![old, active];
         assert_eq!(members(&cluster, "yes"), ["required"]);
-        assert_eq!(members(&cluster, "partly"), ["federated"]);
+        assert_eq!(members(&cluster, "partly"), ["federated", "exposed"]);
         assert_eq!(
             members(&cluster, "no"),
-            ["ca1", "spire", "rsa", "key", "old"]
+            ["ca1", "spire", "admin", "rsa", "key", "unserved", "old"]
         );
         assert_eq!(
             holders.key_types(&cluster),

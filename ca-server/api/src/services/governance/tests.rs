@@ -460,6 +460,10 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
             };
             told(cluster.revoke_join_token(by!(asked)).await)
         }
+        Action::ListClassicalCallers => {
+            let asked = cluster::ListClassicalCallersRequest {};
+            told(cluster.list_classical_callers(by!(asked)).await)
+        }
         Action::ListExpiring => {
             let asked = cluster::ListExpiringRequest::default();
             told(cluster.list_expiring(by!(asked)).await)

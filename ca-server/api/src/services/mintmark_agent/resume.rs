@@ -143,6 +143,8 @@ impl MintmarkAgentService {
         verify_signature(&request.public_key_spki, &message, &request.signature)
             .map_err(|_| ApiError::InvalidResumeProof("the signature does not verify".into()))?;
         slot.release_after_yield().await;
+        let keys = [request.public_key_spki.as_slice(), csr.public_key_spki()];
+        self.guard.check_resume_keys(caller, &agent, keys).await?;
         let proven: [u8; 32] = Sha256::digest(&request.public_key_spki).into();
         let next = csr.spki_sha256();
         let body = command::Body::RecordResume(RecordResume {

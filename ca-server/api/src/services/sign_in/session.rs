@@ -3,7 +3,7 @@
 //! A session requires a [`VerifiedSignIn`], and its SVID is issued for the key that the credential is bound to. The
 //! SVID is issued only after the state machine has accepted the operator.
 
-use mintmark_access::{Caller, Permit};
+use mintmark_access::{AccessDenied, Caller, Permit};
 use mintmark_governance::operator::{Operator, SESSION_LENGTH_MAX};
 use mintmark_identity::selector::Selectors;
 use mintmark_proto::mintmark::raft::v1::{PutOperator, Refusal, command};
@@ -35,6 +35,9 @@ pub async fn start_session(
     verified_sign_in: VerifiedSignIn,
 ) -> Result<wire::Session, ApiError> {
     let (mut operator, name, csr) = verified_sign_in.into_parts();
+    if guard.refuses_key(csr.public_key_spki()) {
+        return Err(AccessDenied::ClassicalOperator.into());
+    }
     let mut admitted = record(guard, caller, &operator).await;
     if let Err(ApiError::Refused {
         kind: Refusal::Conflict,

@@ -23,6 +23,7 @@ pub fn describe_caller(
         }
         CallerIdentity::Anonymous
         | CallerIdentity::ExpiredSvid(_)
+        | CallerIdentity::ClassicalSvid { .. }
         | CallerIdentity::UntrustedSvid(_) => {
             return wire::WhoAmIResponse::default();
         }

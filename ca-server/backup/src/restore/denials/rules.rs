@@ -14,7 +14,7 @@ use mintmark_proto::mintmark::state::v1::{PqMode, Settings};
 
 use super::{DenialReplayStep, LostDenial, Remedy};
 use mintmark_state::changes::values_after;
-use mintmark_state::{APPROVALS_MAX, FORMAT_POST_QUANTUM, State};
+use mintmark_state::{APPROVALS_MAX, FORMAT_POST_QUANTUM, FORMAT_POST_QUANTUM_CALLERS, State};
 
 /// Replaces a policy whose text is lost.
 pub(crate) const LOCKDOWN_POLICY: &str = r#"package mintmark
@@ -43,8 +43,8 @@ pub(super) fn turn_sign_in_off(state: &State) -> Option<Body> {
     Some(change_settings(settings))
 }
 
-/// Disables sign-in unless the event shows that the identity provider is unchanged, and reapplies any TTL reductions
-/// and a switch to `--pq full`.
+/// Disables sign-in unless the event shows that the identity provider is unchanged, and reapplies any TTL reductions,
+/// `--pq full` and `--require-post-quantum`.
 pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialReplayStep {
     if denial.subject == ARCHIVE_RETENTION
         && let Some(old) = state.settings()
@@ -66,6 +66,10 @@ pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialRepl
             new.pq = old.pq;
         }
     }
+    if new.pq() == PqMode::Full && state.format_version() >= FORMAT_POST_QUANTUM_CALLERS {
+        new.require_post_quantum |=
+            value_after(change, "settings.require_post_quantum") == Some(true);
+    }
     let mut changed = change.fields.iter().filter(|one| one.unchanged.is_empty());
     if changed.any(|one| one.field.starts_with("oidc.")) {
         new.provider = None;
@@ -80,16 +84,20 @@ pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialRepl
         }
     }
     keep_audit_events(&mut new, change, state);
-    let attempts = if new == *old {
-        Vec::new()
-    } else if new.provider == old.provider {
-        vec![(Remedy::Narrowed, change_settings(new))]
-    } else {
-        // The shorter TTLs may conflict with other settings in the restored state.
-        let attempts = [Some(change_settings(new)), turn_sign_in_off(state)];
-        let attempts = attempts.into_iter().flatten();
-        attempts.map(|body| (Remedy::Withdrawn, body)).collect()
+    // The TTLs and retention periods may conflict with the restored state, which must not undo a denial of access.
+    let access_only = Settings {
+        pq: new.pq,
+        require_post_quantum: new.require_post_quantum,
+        provider: new.provider.clone(),
+        ..old.clone()
     };
+    let remedy = if new.provider == old.provider {
+        Remedy::Narrowed
+    } else {
+        Remedy::Withdrawn
+    };
+    let attempts = [new, access_only].into_iter().filter(|one| one != old);
+    let attempts = attempts.map(|one| (remedy, change_settings(one))).collect();
     DenialReplayStep::NeedsOperator(attempts)
 }
 

@@ -16,7 +16,7 @@ use crate::core::command::{
 };
 use crate::core::format::{
     FORMAT_ARCHIVE_RETENTION, FORMAT_AUDIT_ARCHIVE, FORMAT_AUDIT_ERASURE, FORMAT_FIRST,
-    FORMAT_GRANTS, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3,
+    FORMAT_GRANTS, FORMAT_POST_QUANTUM, FORMAT_POST_QUANTUM_CALLERS, FORMAT_RELEASE_0_3,
 };
 use crate::core::refusals::Decision;
 
@@ -80,7 +80,9 @@ impl ReviewedCommand for ChangeSettings {
 
 /// Returns the earliest format that supports all of these settings.
 fn settings_format(settings: &Settings) -> u32 {
-    if settings.keep_archive_seconds != 0 || !settings.archive_writer.is_empty() {
+    if settings.require_post_quantum {
+        FORMAT_POST_QUANTUM_CALLERS
+    } else if settings.keep_archive_seconds != 0 || !settings.archive_writer.is_empty() {
         FORMAT_ARCHIVE_RETENTION
     } else if settings.pq() == PqMode::Full {
         FORMAT_POST_QUANTUM

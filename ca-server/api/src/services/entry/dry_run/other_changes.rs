@@ -71,7 +71,9 @@ impl Rehearsal<'_> {
                 authorize(Action::ChangeSettings)?;
                 let before = self.state.settings();
                 let before = before.ok_or(ApiError::NotReady("no cluster yet"))?;
-                let after = settings_after(&SettingsUpdate::try_from(request)?, before)?;
+                let update = SettingsUpdate::try_from(request)?;
+                update.check_lockout(&self.state, self.state.last_command_time())?;
+                let after = settings_after(&update, before)?;
                 let is_changed = after != *before;
                 is_changed.then_some(Body::ChangeSettings(ChangeSettings {
                     settings: Some(after),

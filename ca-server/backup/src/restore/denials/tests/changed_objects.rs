@@ -256,6 +256,38 @@ fn a_restore_never_drops_the_post_quantum_requirement() {
 }
 
 #[test]
+fn a_restore_keeps_refusing_classical_callers() {
+    let classical = cluster_in(mintmark_state::FORMAT_POST_QUANTUM_CALLERS);
+    let mut full = classical.clone();
+    enable_post_quantum(&mut full);
+    let set = |cluster: &TestCluster, require_post_quantum| {
+        let mut changed = cluster.clone();
+        let settings = Some(Settings {
+            require_post_quantum,
+            ..cluster.state.settings().unwrap().clone()
+        });
+        changed.accept(
+            local_actor(),
+            Body::ChangeSettings(ChangeSettings {
+                settings,
+                expected_revision: 0,
+            }),
+        );
+        changed
+    };
+    let required = set(&full, true);
+    let relaxed = set(&required, false);
+    for (old, now) in [
+        (&classical, &required),
+        (&full, &required),
+        (&required, &relaxed),
+    ] {
+        assert!(restore(old, now).0.state.requires_post_quantum());
+    }
+    assert!(!restore(&classical, &full).0.state.requires_post_quantum());
+}
+
+#[test]
 fn key_types_are_replayed_but_ml_dsa_is_never_given_up() {
     let mut classical = cluster_in(FORMAT_POST_QUANTUM);
     classical.create(web());
