@@ -103,6 +103,17 @@ class Pods(unittest.TestCase):
             self.assertEqual(outside, {**everywhere(bool(mode)), "check": True})
             self.assertEqual(found["check"]["annotations"]["linkerd.io/inject"], "disabled")
 
+    def test_only_a_single_server_may_always_be_evicted_while_it_is_not_ready(self) -> None:
+        for count, policy in ((1, "AlwaysAllow"), (3, None)):
+            budget = render(CHART, *BASE, servers={"count": count})["PodDisruptionBudget", "m-server"]
+            self.assertEqual(budget["spec"].get("unhealthyPodEvictionPolicy"), policy)
+
+    def test_probes_tolerate_a_busy_node(self) -> None:
+        containers = field("containers")
+        for daemon in ("server", "agent"):
+            for probe in ("livenessProbe", "readinessProbe"):
+                self.assertGreaterEqual(containers[daemon][0][probe]["timeoutSeconds"], 5)
+
     def test_several_agents_may_restart_at_once(self) -> None:
         for limit in (3, "10%"):
             agents = render(CHART, *BASE, agentMaxUnavailable=limit)["DaemonSet", "m-agent"]

@@ -55,11 +55,14 @@ spec:
             {{- with .Values.agentEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - {name: http, containerPort: 8080}
+          # With the default timeout of 1 s, a busy node would restart a healthy daemon.
           livenessProbe:
             httpGet: {path: /live, port: http}
+            timeoutSeconds: 10
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 5
+            timeoutSeconds: 5
           resources: {{- .Values.agentResources | default dict | toYaml | nindent 12 }}
           securityContext:
             runAsUser: 0

@@ -60,6 +60,10 @@ metadata:
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
+  {{- if eq (int .Values.servers.count) 1 }}
+  # There is no quorum to protect, and by default a single server that is not ready would block a drain indefinitely.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  {{- end }}
   selector:
     matchLabels: {{- include "mintmark.labels" . | nindent 6 }}
       app.kubernetes.io/component: server
@@ -148,11 +152,14 @@ spec:
             httpGet: {path: /live, port: http}
             periodSeconds: 2
             failureThreshold: 180
+          # With the default timeout of 1 s, a busy node would restart a healthy daemon.
           livenessProbe:
             httpGet: {path: /live, port: http}
+            timeoutSeconds: 10
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 5
+            timeoutSeconds: 5
           {{- end }}
           resources: {{- .Values.serverResources | default dict | toYaml | nindent 12 }}
           securityContext:
