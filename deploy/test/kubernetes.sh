@@ -16,17 +16,12 @@ explain() {
 trap '[ $? = 0 ] || explain' EXIT
 . deploy/test/kubernetes/node.sh
 
-# The same binary is a plugin of kubectl.
-mkdir "$folder/kubectl-plugins"
-ln -s "$binary" "$folder/kubectl-plugins/kubectl-mintmark"
-PATH=$folder/kubectl-plugins:$PATH
-
 ask() { kubectl -n mintmark exec ca-server-0 -- mintmark "$@"; }
 # Ends the run unless kubelets can write certificates into pods.
 needs_pod_certificates() {
   [[ $(kubectl get --raw /apis/certificates.k8s.io/v1) != *'"podcertificaterequests"'* ]] || return 0
   echo "$case: Kubernetes $(kubectl get --raw /version | grep -o 'v1[^"]*') has no Pod Certificates;" \
-    "use 1.37 or later, or select the other cases: .ci/kubernetes CASE…" >&2
+    "set KUBERNETES_BIN to 1.37 or later, or select the other cases: .ci/kubernetes CASE…" >&2
   exit 1
 }
 # Whether these pods, which run mtls.py, have talked in the last seconds, and nothing has failed since they started.

@@ -1,4 +1,4 @@
-"""The chart, installed by Helm into clusters of one node with a real API server and kubelet."""
+"""The chart, installed by Helm into clusters with a real API server, kubelet and kube-proxy."""
 
 import os
 import unittest
@@ -8,15 +8,16 @@ from real import DEPLOY, MINTMARK, Site, require_namespaces, run
 OWN = ["unshare", "-n", "-m", "-p", "-f", "--kill-child", "--mount-proc"]
 CASES = [
     *("csi", "strangers", "restart", "rotation", "mtls", "resources", "scale", "tokens", "other-clusters"),
-    # After these, an old root authority stays for an hour, so `mtls` could not end.
-    *("pod-files", "pod-times", "mtls-files", "istio"),
+    # After this, an old root authority stays for an hour, so `mtls` could not end.
+    "istio",
     # In this order, `recovery` also shows that an upgraded installation refuses to create a second CA.
     *("upgrade", "recovery"),
-    *("reinstall", "spire-agent"),
+    *("reinstall", "spire-agent", "guide"),
 ]
+POD_CERTIFICATE_CASES = ["pod-files", "pod-times", "mtls-files"]
 WANTED = os.environ.get("CASES", "").split()
-# This case has a script of its own, because it needs two clusters.
-CLUSTERS = "clusters"
+# These two have scripts of their own, because they need a second cluster or node.
+SELECTED_CASES = [case for case in WANTED or CASES if case not in ("clusters", "lifecycle")]
 
 
 class ClusterTest(unittest.TestCase):
@@ -32,11 +33,20 @@ class ClusterTest(unittest.TestCase):
 
 
 class Kubernetes(ClusterTest):
-    @unittest.skipIf(WANTED == [CLUSTERS], "not selected")
+    @unittest.skipUnless(SELECTED_CASES, "not selected")
     def test_pods_get_identities_and_nobody_else(self):
-        self.script("kubernetes.sh", *(case for case in WANTED or CASES if case != CLUSTERS))
+        self.script("kubernetes.sh", *SELECTED_CASES)
 
-    @unittest.skipIf(WANTED and CLUSTERS not in WANTED, "not selected")
+    @unittest.skipIf(WANTED, "not selected")
+    @unittest.skipUnless(os.environ.get("KUBERNETES_BIN"), "Pod Certificates need Kubernetes 1.37: see KUBERNETES_BIN in .ci/kubernetes")
+    def test_the_kubelet_writes_pod_certificates(self) -> None:
+        self.script("kubernetes.sh", *POD_CERTIFICATE_CASES)
+
+    @unittest.skipIf(WANTED and "lifecycle" not in WANTED, "not selected")
+    def test_no_request_fails_during_the_lifecycle_of_pods_and_nodes(self) -> None:
+        self.script("kubernetes/lifecycle.sh", *os.environ.get("EVENTS", "").split())
+
+    @unittest.skipIf(WANTED and "clusters" not in WANTED, "not selected")
     def test_two_clusters_share_external_servers_but_not_their_identities(self):
         self.script("kubernetes/clusters.sh")
 

@@ -50,14 +50,11 @@ impl RunningProcess {
     }
 }
 
-/// `kube-apiserver`, which `.ci/kubernetes` builds.
+/// `kube-apiserver`, which `.ci/kubernetes` installs.
 fn api_server_program() -> PathBuf {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let home = || PathBuf::from(std::env::var_os("HOME").unwrap());
-    let cache = cache.unwrap_or_else(|| home().join(".cache"));
-    let program = cache.join("mintmark/kubernetes/kube-apiserver");
-    assert!(program.exists(), "run .ci/kubernetes, which builds it");
-    program
+    let directory = std::env::var_os("KUBERNETES_BIN");
+    let directory = directory.expect("run .ci/kubernetes, which sets KUBERNETES_BIN");
+    Path::new(&directory).join("kube-apiserver")
 }
 
 /// Writes a certificate for both test servers, one for a Kubernetes cluster admin, and the CA that

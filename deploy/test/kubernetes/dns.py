@@ -1,4 +1,4 @@
-"""A name server for the pods of a test. The name of a service has the addresses of its pods, and each pod has a name there."""
+"""A name server for the pods of a test. It resolves Services, and the pods of headless Services."""
 
 import contextlib
 import functools
@@ -13,9 +13,15 @@ import time
 def addresses(second):
     """The addresses of every name, looked up once in a second."""
     found = {}
-    text = subprocess.run(["kubectl", "get", "endpointslices", "-A", "-o", "json"], capture_output=True, check=True).stdout
+    text = subprocess.run(["kubectl", "get", "services,endpointslices", "-A", "-o", "json"], capture_output=True, check=True).stdout
     for one in json.loads(text)["items"]:
         about = one["metadata"]
+        if one["kind"] == "Service":
+            if (address := one["spec"]["clusterIP"]) != "None":
+                found[f"{about['name']}.{about['namespace']}.svc.cluster.local"] = [address]
+            continue
+        if "service.kubernetes.io/headless" not in about["labels"]:
+            continue
         service = f"{about['labels'].get('kubernetes.io/service-name')}.{about['namespace']}.svc.cluster.local"
         for endpoint in one["endpoints"] or ():
             if endpoint["conditions"]["ready"]:

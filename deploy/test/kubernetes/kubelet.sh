@@ -1,0 +1,72 @@
+# Configures containerd, the kubelet and kube-proxy for the node $node at $node_address, in the caller's namespaces.
+# The node's files are in $node_folder, and the cluster's in $folder.
+mkdir -p /var/lib/kubelet
+mount --make-rshared /
+# The kubelet would set these for the whole machine.
+for setting in vm/overcommit_memory=1 kernel/panic=10 kernel/panic_on_oops=1; do
+  file=$node_folder/$(basename "${setting%=*}")
+  echo "${setting#*=}" >"$file"
+  mount --bind "$file" "/proc/sys/${setting%=*}"
+done
+
+mkdir -p "$node_folder/networks.d"
+cat >"$node_folder/networks.d/pods.conflist" <<END
+{"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "ptp", "ipam":
+  {"type": "host-local", "subnet": "${pod_network:-10.99.1.0/24}", "routes": [{"dst": "0.0.0.0/0"}]}}]}
+END
+cat >"$node_folder/containerd.toml" <<END
+version = 2
+root = "$node_folder/containerd"
+disabled_plugins = ["io.containerd.internal.v1.opt"]
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "localhost/pause:test"
+restrict_oom_score_adj = true
+[plugins."io.containerd.grpc.v1.cri".cni]
+bin_dir = "/usr/lib/cni"
+conf_dir = "$node_folder/networks.d"
+END
+
+# The kubelet neither checks free space nor deletes images.
+cat >"$node_folder/kubelet.yaml" <<END
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+address: $node_address
+tlsCertFile: $folder/serving.crt
+tlsPrivateKeyFile: $folder/serving.key
+authentication: {x509: {clientCAFile: $folder/ca.crt}}
+containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
+volumePluginDir: $node_folder/plugins
+cgroupDriver: cgroupfs
+cgroupRoot: /$cgroup
+failCgroupV1: false
+makeIPTablesUtilChains: false
+resolvConf: ""
+clusterDNS: [10.99.0.1]
+clusterDomain: cluster.local
+localStorageCapacityIsolation: false
+evictionHard: {memory.available: 1Mi}
+imageGCHighThresholdPercent: 100
+END
+controllers=(/sys/fs/cgroup/*/)
+[ ! -e /sys/fs/cgroup/cgroup.procs ] || controllers=(/sys/fs/cgroup/)
+for controller in "${controllers[@]}"; do mkdir -p "$controller$cgroup"; done
+
+start() { "$@" >>"$node_folder/$1.log" 2>&1 & }
+# Retries a command until it succeeds. Only the last attempt prints its output.
+answers() { for _ in $(seq 300); do if "$@" >/dev/null 2>&1; then return; fi; sleep 0.3; done; "$@"; }
+
+start_containerd() {
+  start containerd -c "$node_folder/containerd.toml"
+  answers ctr version
+  [ -n "$(ctr -n k8s.io images list -q)" ] || ctr -n k8s.io images import "$folder/images.tar"
+}
+
+# shellcheck disable=SC2034 # worker.sh reads the process IDs
+start_kubelet() {
+  start kubelet --config="$node_folder/kubelet.yaml" --kubeconfig="$folder/$node.conf" --hostname-override="$node" \
+    --node-ip="$node_address"
+  kubelet_pid=$!
+  # The size of the connection tracking table would apply to the whole machine.
+  start kube-proxy --proxy-mode=nftables --kubeconfig="$folder/admin.conf" --hostname-override="$node" --conntrack-max-per-core=0
+  proxy_pid=$!
+}
