@@ -4,17 +4,20 @@
 //! cost of handling a new pod does not depend on the total number of pods. A periodic full resync reverts manual
 //! changes.
 //!
-//! `resources` parses the custom resources, `view` derives the desired entries, and `statuses` reports the results.
+//! `resources` parses the custom resources, `view` renders their entries, `plan` compares those with the stored ones,
+//! `transition` orders the changes, and `statuses` reports the results.
 
+mod entry_ids;
 pub mod go_duration;
-mod label_selector;
 mod object_map;
+mod plan;
 mod resources;
 pub mod settings;
 mod statuses;
 pub mod template;
 #[cfg(test)]
 mod tests;
+mod transition;
 mod view;
 mod watched_objects;
 
@@ -24,23 +27,24 @@ use std::time::Duration;
 use futures_util::stream::{BoxStream, select_all};
 use futures_util::{FutureExt as _, StreamExt as _};
 use mintmark_consensus::Consensus;
-use mintmark_consensus::ProposeError;
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::entry::EntryId;
 use mintmark_k8s::KubernetesClient;
 use mintmark_proto::mintmark::raft::v1::update_entries::Update;
 use mintmark_proto::mintmark::raft::v1::{
     CreateEntries, DeleteEntries, ItemResult, Refusal, UpdateEntries, command,
 };
 use mintmark_proto::mintmark::state::v1::Entry;
-use mintmark_queries::certificate_names::describe_unusable_names;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_state::{ENTRY_BATCH_MAX, State};
 use tokio::time::MissedTickBehavior;
 
+use self::entry_ids::{EntryGroup, resource_uid_of};
+use self::plan::EntryOutcome;
 use self::settings::EntrySettings;
 use self::statuses::ResourceStatuses;
-use self::view::{DesiredEntries, EntryOutcome, KubernetesView, ViewChange};
+use self::transition::{EntryWrite, Step, Transition};
+use self::view::{KubernetesView, ViewChange};
 use super::deletion_brake::DeletionBrake;
 use super::object_stream::Watcher;
 use super::settings::ClusterName;
@@ -48,8 +52,10 @@ use crate::resource_actor::resource_actor;
 
 /// API path of the custom resources.
 const GROUP: &str = "/apis/spire.spiffe.io/v1alpha1";
-/// Number of owners whose entries are reconciled in one batch.
-const OWNERS_PER_BATCH: usize = 200;
+/// Number of groups that are reconciled in one batch.
+const GROUPS_PER_BATCH: usize = 200;
+/// Number of entries that one command creates or updates.
+const WRITES_PER_COMMAND: usize = 200;
 /// Maximum number of already queued changes that are applied together.
 const CHANGES_PER_BATCH: usize = 1_000;
 /// How often resource statuses are updated.
@@ -70,16 +76,8 @@ pub struct EntryReconciler {
     pub settings: EntrySettings,
 }
 
-/// Outcomes by owner UID, then by resource UID.
-type OutcomesByOwner = BTreeMap<String, BTreeMap<String, EntryOutcome>>;
-
-/// The entries to create, update and delete.
-#[derive(Debug, Default)]
-struct EntryChanges {
-    create: Vec<Entry>,
-    update: Vec<Update>,
-    delete: Vec<EntryId>,
-}
+/// Outcomes by group, then by resource UID.
+type OutcomesByGroup = BTreeMap<EntryGroup, BTreeMap<String, EntryOutcome>>;
 
 impl EntryReconciler {
     /// Runs the controller. Never returns.
@@ -99,14 +97,16 @@ impl EntryReconciler {
         let trust_domain = loop {
             let domain = |state: &State| state.trust_domain().cloned();
             match self.consensus.read(domain) {
-                Some(domain) => break domain,
-                None => tokio::time::sleep(RETRY_DELAY).await,
+                // A new leader must not plan before it has applied the last changes of its predecessor.
+                Some(domain) if self.consensus.read_index().await.is_ok() => break domain,
+                _ => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
         let (cluster, settings) = (self.cluster.clone(), self.settings.clone());
         let mut view = KubernetesView::new(cluster, trust_domain, settings);
         let mut changes = select_all(self.changes(with_services));
-        let (mut outcomes, mut statuses) = (OutcomesByOwner::new(), ResourceStatuses::default());
+        let mut outcomes = OutcomesByGroup::new();
+        let mut statuses = ResourceStatuses::new(self.watcher.failures.clone());
         let mut status_timer = tokio::time::interval(STATUS_PERIOD);
         let mut check_timer = tokio::time::interval(CHECK_PERIOD);
         for timer in [&mut status_timer, &mut check_timer] {
@@ -136,13 +136,13 @@ impl EntryReconciler {
             }
             if !is_checked {
                 is_checked = true;
-                self.mark_all_dirty(&mut view);
+                view.mark_all_dirty(self.groups_of_stored_entries());
             }
             if std::mem::take(&mut has_new_list) {
                 self.check_list(&view, brake);
             }
-            while !view.dirty_owner_uids.is_empty() {
-                self.bring_in_line(&mut view, &mut outcomes, brake).await;
+            while !view.dirty_groups.is_empty() {
+                self.reconcile_batch(&mut view, &mut outcomes, brake).await;
                 // Yield explicitly. A batch without changes never awaits, so it would starve Raft and the other
                 // clusters on this thread.
                 tokio::task::yield_now().await;
@@ -153,28 +153,15 @@ impl EntryReconciler {
 
     /// Passes the entries that the latest lists would delete to the deletion brake.
     fn check_list(&self, view: &KubernetesView, brake: &mut DeletionBrake<EntryId>) {
-        let owners = view.dirty_owner_uids.iter();
-        let desired: BTreeSet<EntryId> = owners
-            .map(|owner| view.desired_entries(owner))
-            .flat_map(|plan| {
-                plan.entries
-                    .into_iter()
-                    .map(|entry| entry.id)
-                    .chain(plan.unchanged)
-            })
-            .collect();
-        let (mut obsolete, mut total) = (BTreeSet::new(), 0);
-        self.consensus.read(|state| {
-            for RegistrationEntry { id, .. } in state.entries() {
-                let Some(owner) = view.owner_uid_of(id) else {
-                    continue;
-                };
-                total += 1;
-                if view.dirty_owner_uids.contains(&owner) && !desired.contains(id) {
-                    obsolete.insert(id.clone());
-                }
-            }
-        });
+        let mut obsolete = BTreeSet::new();
+        for group in &view.dirty_groups {
+            let mut transition = self.start_transition(view, group);
+            let plan = self
+                .consensus
+                .read(|state| transition.plan(state, &self.cluster));
+            obsolete.extend(plan.obsolete);
+        }
+        let total = self.groups_of_stored_entries().len();
         brake.check_list(obsolete, total, "entries");
     }
 
@@ -207,183 +194,166 @@ impl EntryReconciler {
         all
     }
 
-    fn mark_all_dirty(&self, view: &mut KubernetesView) {
-        let owners = self.consensus.read(|state| {
-            let entries = state.entries().map(|entry| view.owner_uid_of(&entry.id));
-            entries.flatten().collect::<Vec<_>>()
-        });
-        view.mark_all_dirty(owners);
+    /// Returns one item for each managed entry.
+    fn groups_of_stored_entries(&self) -> Vec<EntryGroup> {
+        self.consensus.read(|state| {
+            state
+                .entries()
+                .filter_map(|entry| EntryGroup::of(&entry.id, &self.cluster))
+                .collect()
+        })
     }
 
-    /// Reconciles one batch of dirty owners.
-    async fn bring_in_line(
+    fn start_transition(&self, view: &KubernetesView, group: &EntryGroup) -> Transition {
+        let desired = match group {
+            EntryGroup::Static => view.desired_static_entries(),
+            EntryGroup::Pod(uid) => {
+                let holders = self.consensus.read(|state| {
+                    let stored = group.stored_entries(state, &self.cluster).into_iter();
+                    stored
+                        .map(|entry| resource_uid_of(entry).to_owned())
+                        .collect()
+                });
+                view.desired_pod_entries(uid, &holders)
+            }
+        };
+        Transition::new(group.clone(), desired)
+    }
+
+    async fn reconcile_batch(
         &self,
         view: &mut KubernetesView,
-        outcomes: &mut OutcomesByOwner,
+        outcomes: &mut OutcomesByGroup,
         brake: &mut DeletionBrake<EntryId>,
     ) {
-        let mut plans = BTreeMap::new();
-        while plans.len() < OWNERS_PER_BATCH
-            && let Some(owner) = view.dirty_owner_uids.pop_first()
-        {
-            let plan = view.desired_entries(&owner);
-            for entry in &plan.entries {
-                brake.release(&entry.id);
-            }
-            plans.insert(owner, plan);
-        }
-        let mut changes = self.consensus.read(|state| {
-            let mut changes = EntryChanges::default();
-            for (owner, plan) in &mut plans {
-                changes.add(state, view, owner, plan, self.settings.allow_roles);
-            }
-            changes
-        });
-        changes.delete.retain(|id| !brake.holds(id));
-        let refused = match self.write(changes).await {
-            Ok(refused) => refused,
+        let dirty = std::iter::from_fn(|| view.dirty_groups.pop_first());
+        let mut groups: Vec<_> = dirty.take(GROUPS_PER_BATCH).collect();
+        let start = |group: &EntryGroup| (group.clone(), self.start_transition(view, group));
+        let transitions = groups.iter().map(start).collect();
+        match self.complete(transitions, outcomes, brake).await {
+            Ok(0) => return,
+            // A deletion may have made room for a rejected entry.
+            Ok(_) => groups.retain(|group| {
+                let mut outcomes = outcomes.get(group).into_iter().flatten();
+                outcomes.any(|(_, outcome)| matches!(outcome, EntryOutcome::Refused(_)))
+            }),
             Err(error) => {
-                let error = describe_with_causes(&error);
                 tracing::debug!(
                     error,
                     "failed to reconcile entries from Kubernetes resources; retrying"
                 );
-                view.dirty_owner_uids.extend(plans.into_keys());
                 tokio::time::sleep(RETRY_DELAY).await;
-                return;
             }
-        };
-        for (owner, mut plan) in plans {
-            for entry in &plan.entries {
-                if let Some(outcome) = refused.get(entry.id.as_str())
-                    && let Some(by) = view.resource_uid_of(&entry.id, &owner)
-                {
-                    plan.outcomes.insert(by, outcome.clone());
-                }
-            }
-            match plan.outcomes.is_empty() {
-                true => outcomes.remove(&owner),
-                false => outcomes.insert(owner, plan.outcomes),
-            };
         }
+        view.dirty_groups.extend(groups);
     }
 
-    /// Proposes the changes. Returns the outcome of each change that was not applied, keyed by entry ID.
+    /// Runs the transitions to their end, and returns the number of deleted entries.
+    async fn complete(
+        &self,
+        mut transitions: BTreeMap<EntryGroup, Transition>,
+        outcomes: &mut OutcomesByGroup,
+        brake: &mut DeletionBrake<EntryId>,
+    ) -> Result<usize, String> {
+        let mut deleted = 0;
+        while !transitions.is_empty() {
+            let (mut creations, mut updates, mut obsolete) = (Vec::new(), Vec::new(), Vec::new());
+            transitions.retain(|group, transition| {
+                let step = |state: &State| {
+                    transition.next_step(state, &self.cluster, self.settings.allow_roles)
+                };
+                match self.consensus.read(step) {
+                    Step::Create(writes) => creations.extend(writes),
+                    Step::Update(writes) => updates.extend(writes),
+                    Step::Finish(plan) => {
+                        plan.entries.keys().for_each(|id| brake.release(id));
+                        obsolete.extend(plan.obsolete.into_iter().filter(|id| !brake.holds(id)));
+                        if plan.outcomes.is_empty() {
+                            outcomes.remove(group);
+                        } else {
+                            outcomes.insert(group.clone(), plan.outcomes);
+                        }
+                        return false;
+                    }
+                }
+                true
+            });
+            for chunk in obsolete.chunks(ENTRY_BATCH_MAX) {
+                let ids = chunk.iter().map(ToString::to_string).collect();
+                let body = command::Body::DeleteEntries(DeleteEntries { ids });
+                let results = self.propose(body).await?;
+                deleted += results
+                    .iter()
+                    .filter(|one| one.refusal() == Refusal::Unspecified)
+                    .count();
+            }
+            for writes in updates.chunks(WRITES_PER_COMMAND) {
+                self.write(update_command(writes), writes, &mut transitions)
+                    .await?;
+            }
+            for writes in creations.chunks(WRITES_PER_COMMAND) {
+                self.write(create_command(writes), writes, &mut transitions)
+                    .await?;
+            }
+        }
+        Ok(deleted)
+    }
+
     async fn write(
         &self,
-        changes: EntryChanges,
-    ) -> Result<BTreeMap<String, EntryOutcome>, ProposeError> {
-        let mut refused = BTreeMap::new();
-        for ids in changes.delete.chunks(ENTRY_BATCH_MAX) {
-            let ids = ids.iter().map(ToString::to_string).collect();
-            let delete = DeleteEntries { ids };
-            self.propose(command::Body::DeleteEntries(delete)).await?;
+        body: command::Body,
+        writes: &[EntryWrite],
+        transitions: &mut BTreeMap<EntryGroup, Transition>,
+    ) -> Result<(), String> {
+        let results = self.propose(body).await?;
+        // If the command was rejected as a whole, its one result applies to every entry.
+        for (write, result) in writes.iter().zip(results.into_iter().cycle()) {
+            if write.is_outdated(&result) {
+                return Err(result.detail);
+            }
+            if let Some(transition) = transitions.get_mut(&write.group) {
+                transition.record_result(write, result);
+            }
         }
-        for updates in changes.update.chunks(ENTRY_BATCH_MAX) {
-            let updates = updates.to_vec();
-            let ids = updates.iter().map(|update| update.entry.as_ref());
-            let ids: Vec<_> = ids
-                .map(|entry| entry.map_or("", |entry| &entry.id).to_owned())
-                .collect();
-            let update = UpdateEntries { updates };
-            let items = self.propose(command::Body::UpdateEntries(update)).await?;
-            refused.extend(refusals(ids, items));
-        }
-        for entries in changes.create.chunks(ENTRY_BATCH_MAX) {
-            let entries = entries.to_vec();
-            let ids = entries.iter().map(|entry| entry.id.clone()).collect();
-            let create = CreateEntries { entries };
-            let items = self.propose(command::Body::CreateEntries(create)).await?;
-            refused.extend(refusals(ids, items));
-        }
-        Ok(refused)
+        Ok(())
     }
 
-    async fn propose(&self, body: command::Body) -> Result<Vec<ItemResult>, ProposeError> {
+    /// Returns the result of each item, or a single result if the whole command was rejected.
+    async fn propose(&self, body: command::Body) -> Result<Vec<ItemResult>, String> {
         let actor = resource_actor(
             &self.consensus,
             self.cluster.as_str(),
             self.settings.allow_roles,
         );
-        let proposed = self.consensus.propose(body, actor, None).await?;
-        Ok(proposed.result.items)
+        let proposed = self.consensus.propose(body, actor, None).await;
+        let mut result = proposed
+            .map_err(|error| describe_with_causes(&error))?
+            .result;
+        if result.items.is_empty() {
+            result.items.push(ItemResult {
+                refusal: result.refusal,
+                detail: result.detail,
+                ..ItemResult::default()
+            });
+        }
+        Ok(result.items)
     }
 }
 
-fn refusals(
-    ids: Vec<String>,
-    items: Vec<ItemResult>,
-) -> impl Iterator<Item = (String, EntryOutcome)> {
-    let pairs = ids.into_iter().zip(items);
-    // If the entry already exists, the previous leader has just created it.
-    let is_refused = |(id, item): &(String, ItemResult)| {
-        let is_there = item.entry.as_ref().is_some_and(|entry| entry.id == *id);
-        item.refusal() != Refusal::Unspecified && !is_there
-    };
-    pairs.filter(is_refused).map(|(id, item)| {
-        let is_masked = item
-            .entry
-            .as_ref()
-            .is_some_and(|other| other.id.starts_with(view::ID_PREFIX));
-        match item.refusal() {
-            Refusal::AlreadyExists if is_masked => (id, EntryOutcome::MaskedByOtherResource),
-            _ => (id, EntryOutcome::Refused(item.detail)),
-        }
+fn create_command(writes: &[EntryWrite]) -> command::Body {
+    let entries = writes
+        .iter()
+        .map(|write| Entry::from(&write.entry))
+        .collect();
+    command::Body::CreateEntries(CreateEntries { entries })
+}
+
+fn update_command(writes: &[EntryWrite]) -> command::Body {
+    let updates = writes.iter().map(|write| Update {
+        entry: Some(Entry::from(&write.entry)),
+        expected_revision: write.entry.revision,
+    });
+    command::Body::UpdateEntries(UpdateEntries {
+        updates: updates.collect(),
     })
-}
-
-impl EntryChanges {
-    /// Adds the difference between an owner's current and desired entries, omitting changes that a resource is not
-    /// allowed to make. Checking here also covers older cluster formats, and keeps repeated denials out of the audit
-    /// log.
-    fn add(
-        &mut self,
-        state: &State,
-        view: &KubernetesView,
-        owner: &str,
-        plan: &mut DesiredEntries,
-        allow_roles: bool,
-    ) {
-        let prefix = KubernetesView::id_prefix(owner);
-        let after = EntryId::parse(prefix.trim_end_matches('.')).ok();
-        let present = state.entries_after(after.as_ref());
-        let present = present.skip_while(|entry| entry.id.as_str() < prefix.as_str());
-        let present = present.take_while(|entry| entry.id.as_str().starts_with(&prefix));
-        let own = present.filter(|entry| view.owner_uid_of(&entry.id).is_some());
-        let mut present: BTreeMap<&EntryId, &RegistrationEntry> =
-            own.map(|entry| (&entry.id, entry)).collect();
-        for wanted in &plan.entries {
-            let current = present.remove(&wanted.id);
-            let next = RegistrationEntry {
-                revision: current.map_or(wanted.revision, |current| current.revision),
-                created_at: current.map_or(wanted.created_at, |current| current.created_at),
-                ..wanted.clone()
-            };
-            // The entry is still written: a pod may need only JWT-SVIDs, and cannot choose the names of its Services.
-            if let Some(problem) = describe_unusable_names(state, &next) {
-                let by = view.resource_uid_of(&wanted.id, owner);
-                plan.outcomes
-                    .extend(by.map(|by| (by, EntryOutcome::UnusableName(problem))));
-            }
-            if current == Some(&next) {
-                continue;
-            }
-            let checked =
-                state.check_resource_entry(view.cluster.as_str(), allow_roles, &next, current);
-            match (checked, current) {
-                (Ok(()), None) => self.create.push((&next).into()),
-                (Ok(()), Some(current)) => self.update.push(Update {
-                    entry: Some((&next).into()),
-                    expected_revision: current.revision,
-                }),
-                (Err(problem), _) => {
-                    let by = view.resource_uid_of(&wanted.id, owner);
-                    plan.outcomes
-                        .extend(by.map(|by| (by, EntryOutcome::Refused(problem))));
-                }
-            }
-        }
-        present.retain(|id, _| !plan.unchanged.contains(id));
-        self.delete.extend(present.into_keys().cloned());
-    }
 }

@@ -11,6 +11,10 @@ use serde_json::json;
 /// Maximum message length. Kubernetes rejects longer messages instead of truncating them.
 const MESSAGE_MAX: usize = 1_000;
 
+pub fn truncate_message(message: &str) -> String {
+    message.chars().take(MESSAGE_MAX).collect()
+}
+
 /// The object that an event refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventSubject<'a> {
@@ -39,7 +43,7 @@ pub async fn record_warning(
         "" => "default",
         namespace => namespace,
     };
-    let message: String = message.chars().take(MESSAGE_MAX).collect();
+    let message = truncate_message(message);
     let time = host.clock.now().floor_to_second().to_string();
     let event = json!({
         "apiVersion": "v1",

@@ -20,17 +20,25 @@ use mintmark_k8s::{KubernetesClient, ObjectChange};
 use mintmark_proto::mintmark::raft::v1::{PutFederation, Refusal, RemoveFederation, command};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
+use mintmark_runtime::job_failures::ServerJob;
 use mintmark_state::{State, federation_manager, limit_skipped_keys};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::deletion_brake::DeletionBrake;
 use super::entries::settings::EntrySettings;
-use super::events::{EventSubject, record_warning};
+use super::events::{EventSubject, record_warning, truncate_message};
 use super::object_stream::Watcher;
 use super::settings::ClusterName;
 use crate::resource_actor::resource_actor;
+use crate::resource_problems::{API_VERSION, ResourceKind, ResourceProblems};
 
 const PATH: &str = "/apis/spire.spiffe.io/v1alpha1/clusterfederatedtrustdomains";
+const KIND: ResourceKind = ResourceKind {
+    kind: "ClusterFederatedTrustDomain",
+    plural: "clusterfederatedtrustdomains",
+};
+/// Starts a problem for which `doctor` has a separate finding.
+const FETCH_PROBLEM: &str = "cannot fetch the bundle";
 /// Interval between full resyncs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -50,7 +58,19 @@ pub struct FederationReconciler {
 struct FederatedDomainResource {
     metadata: ObjectMetadata,
     spec: FederatedDomainSpec,
+    status: FederatedDomainStatus,
 }
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+struct FederatedDomainStatus {
+    /// The relationship that is in effect, which a new leader cannot derive from a rejected spec.
+    trust_domain: String,
+    problem: String,
+}
+
+/// The UID of the resource that each relationship belongs to.
+type Holders = BTreeMap<TrustDomain, String>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -80,6 +100,14 @@ struct WantedFederation {
     bundle: Option<Bundle>,
     /// Why keys of the initial bundle were skipped.
     skipped_keys: Vec<String>,
+}
+
+impl FederatedDomainResource {
+    fn held_domain(&self, holders: &Holders) -> Option<TrustDomain> {
+        let held = holders.iter().find(|(_, uid)| **uid == self.metadata.uid);
+        held.map(|(domain, _)| domain.clone())
+            .or_else(|| TrustDomain::parse(&self.status.trust_domain).ok())
+    }
 }
 
 impl FederatedDomainSpec {
@@ -128,9 +156,14 @@ impl FederationReconciler {
         };
         let mut changes = list();
         let mut known: Option<BTreeMap<String, FederatedDomainResource>> = None;
-        let (mut told, mut brake) = (BTreeMap::new(), DeletionBrake::default());
+        let (mut reported, mut brake) = (BTreeMap::new(), DeletionBrake::default());
         let mut look = tokio::time::interval(RESYNC_INTERVAL);
         let mut has_new_list = false;
+        let (mut holders, mut written) = (Holders::new(), BTreeMap::new());
+        let finding = ResourceProblems {
+            failures: self.watcher.failures.clone(),
+            job: ServerJob::KubernetesFederations,
+        };
         loop {
             tokio::select! {
                 Some(change) = changes.next() => {
@@ -144,13 +177,18 @@ impl FederationReconciler {
             if let Some(known) = &known
                 && self.consensus.read_index().await.is_ok()
             {
-                told.retain(|uid, _| known.contains_key(uid));
+                reported.retain(|uid, _| known.contains_key(uid));
                 let mut ours: Vec<_> = known.values().collect();
                 ours.sort_by_key(|one| &one.metadata.creation_timestamp);
-                self.put_all(&ours, &mut told).await;
+                let problems = self.put_all(&ours, &holders, &mut reported).await;
                 ours.retain(|one| self.settings.check_class(&one.spec.class_name).is_ok());
                 let is_new_list = std::mem::take(&mut has_new_list);
-                self.remove_others(&ours, is_new_list, &mut brake).await;
+                self.remove_others(&ours, &mut holders, is_new_list, &mut brake)
+                    .await;
+                report_problems(&finding, &ours, &problems);
+                written.retain(|uid, _| known.contains_key(uid));
+                self.write_statuses(&ours, &holders, problems, &mut written)
+                    .await;
             }
         }
     }
@@ -161,12 +199,14 @@ impl FederationReconciler {
     }
 
     /// `resources` must be sorted by age. As in SPIRE, the oldest resource for a trust domain takes precedence.
+    /// Returns the problems by resource UID.
     async fn put_all(
         &self,
         resources: &[&FederatedDomainResource],
-        told: &mut BTreeMap<String, String>,
-    ) {
-        let mut owners = BTreeMap::new();
+        holders: &Holders,
+        reported: &mut BTreeMap<String, String>,
+    ) -> BTreeMap<String, String> {
+        let (mut owners, mut problems) = (BTreeMap::new(), BTreeMap::new());
         for resource in resources {
             let (name, spec) = (&resource.metadata.name, &resource.spec);
             let outcome = match self
@@ -184,20 +224,64 @@ impl FederationReconciler {
                         wanted.trust_domain
                     )),
                 },
-                Err(problem) => Err(problem),
+                Err(problem) => {
+                    // A typo must not let a newer resource change the endpoint.
+                    if let Some(domain) = resource.held_domain(holders)
+                        && self.settings.check_class(&spec.class_name).is_ok()
+                    {
+                        owners.entry(domain).or_insert(name);
+                    }
+                    Err(problem)
+                }
             };
+            if let Err(problem) = &outcome {
+                problems.insert(resource.metadata.uid.clone(), truncate_message(problem));
+            }
             let (reason, problem) = match outcome {
                 Ok(dropped) => ("KeysSkipped", dropped.join("; ")),
                 Err(problem) => ("NotFederated", problem),
             };
-            let last = told.insert(resource.metadata.uid.clone(), problem.clone());
+            let last = reported.insert(resource.metadata.uid.clone(), problem.clone());
             if !problem.is_empty() && last.as_ref() != Some(&problem) {
                 let subject = EventSubject {
-                    api_version: "spire.spiffe.io/v1alpha1",
-                    kind: "ClusterFederatedTrustDomain",
+                    api_version: API_VERSION,
+                    kind: KIND.kind,
                     metadata: &resource.metadata,
                 };
                 record_warning(&self.api, &subject, reason, &problem, &self.host).await;
+            }
+        }
+        problems
+    }
+
+    async fn write_statuses(
+        &self,
+        resources: &[&FederatedDomainResource],
+        holders: &Holders,
+        mut problems: BTreeMap<String, String>,
+        written: &mut BTreeMap<String, FederatedDomainStatus>,
+    ) {
+        for resource in resources {
+            let ObjectMetadata { name, uid, .. } = &resource.metadata;
+            let held = holders.iter().find(|(_, holder)| *holder == uid);
+            let status = FederatedDomainStatus {
+                trust_domain: held
+                    .map(|(domain, _)| domain.to_string())
+                    .unwrap_or_default(),
+                problem: problems.remove(uid).unwrap_or_default(),
+            };
+            // Older CRDs and roles do not allow this status, so retry only if the resource has one.
+            let is_repeated = written.insert(uid.clone(), status.clone()).as_ref() == Some(&status);
+            if status == resource.status
+                || is_repeated && resource.status == FederatedDomainStatus::default()
+            {
+                continue;
+            }
+            if let Err(error) = KIND
+                .write_status(&self.api, name, &serde_json::json!(status))
+                .await
+            {
+                tracing::debug!(kind = KIND.kind, name, %error, "failed to update a resource's status");
             }
         }
     }
@@ -232,6 +316,7 @@ impl FederationReconciler {
     async fn remove_others(
         &self,
         resources: &[&FederatedDomainResource],
+        holders: &mut Holders,
         is_new_list: bool,
         brake: &mut DeletionBrake<TrustDomain>,
     ) {
@@ -241,11 +326,22 @@ impl FederationReconciler {
             managed.map(|one| one.trust_domain().clone()).collect()
         });
         let total = gone.len();
-        let names = resources.iter().map(|one| &one.spec.trust_domain);
-        for domain in names.filter_map(|name| TrustDomain::from_id_or_name(name).ok()) {
-            gone.remove(&domain);
-            brake.release(&domain);
-        }
+        holders.retain(|domain, _| gone.contains(domain));
+        let declared: Vec<_> = resources
+            .iter()
+            .map(|one| (*one, one.spec.read().ok().map(|wanted| wanted.trust_domain)))
+            .collect();
+        gone.retain(|domain| {
+            let holder = self
+                .consensus
+                .read(|state| find_holder(state, domain, &declared, holders));
+            let Some(holder) = holder else {
+                return true;
+            };
+            holders.insert(domain.clone(), holder);
+            brake.release(domain);
+            false
+        });
         if is_new_list {
             brake.check_list(gone.clone(), total, "federations");
         }
@@ -258,6 +354,8 @@ impl FederationReconciler {
             };
             let _tried_again = self.propose(command::Body::RemoveFederation(remove)).await;
         }
+        self.consensus
+            .read(|state| holders.retain(|domain, _| state.federated_domain(domain).is_some()));
     }
 
     async fn put(&self, wanted: WantedFederation) -> Result<(), String> {
@@ -271,7 +369,7 @@ impl FederationReconciler {
         match self.consensus.read(fetch_problem).as_deref() {
             None => {}
             Some("") => return Ok(()),
-            Some(problem) => return Err(format!("cannot fetch the bundle: {problem}")),
+            Some(problem) => return Err(format!("{FETCH_PROBLEM}: {problem}")),
         }
         // Checking here also covers older cluster formats, and keeps repeated denials out of the audit log.
         let bundle = self.consensus.read(|state| {
@@ -312,6 +410,49 @@ impl FederationReconciler {
     }
 }
 
+/// Returns the UID of the resource that declares a relationship, or that had it and has no replacement yet. `declared`
+/// pairs each resource with its trust domain, if its spec is valid.
+fn find_holder(
+    state: &State,
+    domain: &TrustDomain,
+    declared: &[(&FederatedDomainResource, Option<TrustDomain>)],
+    holders: &Holders,
+) -> Option<String> {
+    let url = state
+        .federated_domain(domain)?
+        .endpoint()
+        .map(|one| &one.url);
+    let was_holder = |resource: &FederatedDomainResource| match holders.get(domain) {
+        Some(uid) => *uid == resource.metadata.uid,
+        None if resource.status != FederatedDomainStatus::default() => {
+            resource.status.trust_domain == domain.as_str()
+        }
+        // Older CRDs store no status, so a new leader recognizes the resource by either field.
+        None => {
+            let spec = &resource.spec;
+            TrustDomain::from_id_or_name(&spec.trust_domain).is_ok_and(|name| name == *domain)
+                || EndpointUrl::parse(&spec.bundle_endpoint_url).is_ok_and(|own| Some(&own) == url)
+        }
+    };
+    let (holder, _) = declared.iter().find(|(resource, wanted)| match wanted {
+        Some(wanted) if state.federated_domain(wanted).is_some() => wanted == domain,
+        _ => was_holder(resource),
+    })?;
+    Some(holder.metadata.uid.clone())
+}
+
+fn report_problems(
+    finding: &ResourceProblems,
+    resources: &[&FederatedDomainResource],
+    problems: &BTreeMap<String, String>,
+) {
+    let failing = resources.iter().filter_map(|one| {
+        let problem = problems.get(&one.metadata.uid)?.as_str();
+        (!problem.starts_with(FETCH_PROBLEM)).then_some((KIND, one.metadata.name.as_str(), problem))
+    });
+    finding.report(&failing.collect::<Vec<_>>());
+}
+
 fn update(
     known: &mut Option<BTreeMap<String, FederatedDomainResource>>,
     change: ObjectChange<FederatedDomainResource>,
@@ -336,6 +477,7 @@ mod tests {
     use mintmark_proto::mintmark::raft::v1::{ChangeApprovalRule, EnableGovernance};
     use mintmark_proto::mintmark::state::v1::Role;
     use serde_json::json;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::deletion_brake::CONFIRMATION_DELAY;
@@ -343,7 +485,8 @@ mod tests {
     use crate::testing::TestCluster;
     use mintmark_state::testing::{grant, key_material};
 
-    fn start_reconciler(cluster: &TestCluster) {
+    /// Cancelling the token stops the controller, as a leader change does.
+    fn start_reconciler(cluster: &TestCluster) -> CancellationToken {
         let raw = RawKubernetes {
             entries: Some(Default::default()),
             ..RawKubernetes::default()
@@ -359,9 +502,12 @@ mod tests {
             cluster: name.clone(),
             settings: entries,
         };
-        server
-            .tasks
-            .spawn("federations", async move { job.run().await });
+        let token = CancellationToken::new();
+        let stop = token.clone();
+        server.tasks.spawn("federations", async move {
+            stop.run_until_cancelled(job.run()).await;
+        });
+        token
     }
 
     fn bundle_document(sequence: u64) -> String {
@@ -401,6 +547,53 @@ mod tests {
             EndpointUrl::parse("https://b.test/").unwrap()
         );
         assert_eq!(stored.bundle().unwrap().sequence, Some(30));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejected_edit_keeps_the_federation_until_its_resource_is_deleted() {
+        let cluster = TestCluster::new().await;
+        let path = format!("{PATH}/partner");
+        let settled_count = async || {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            cluster
+                .server
+                .consensus
+                .read(|state| state.federated_domains().len())
+        };
+        let mut leader = start_reconciler(&cluster);
+        // The state machine rejects the cluster's own trust domain.
+        for (domain, url, has_status) in [
+            ("Partner.test", "https://a.test/", false),
+            ("partner.test", "no URL", false),
+            ("example.org", "https://b.test/", true),
+        ] {
+            cluster
+                .objects
+                .put(&path, partner_resource("https://a.test/", 1));
+            assert_eq!(settled_count().await, 1);
+            assert_eq!(cluster.failures.list(), []);
+            leader.cancel();
+            assert_eq!(settled_count().await, 1);
+            let mut edited = partner_resource(url, 1);
+            edited["spec"]["trustDomain"] = json!(domain);
+            if has_status {
+                edited["status"] = cluster.objects.get(&path).unwrap()["status"].take();
+            }
+            cluster.objects.put(&path, edited);
+            leader = start_reconciler(&cluster);
+            tokio::time::sleep(CONFIRMATION_DELAY).await;
+            assert_eq!(settled_count().await, 1, "{domain}");
+            let status = cluster.objects.get(&path).unwrap()["status"].take();
+            assert_eq!(status["trustDomain"], "partner.test");
+            let problem = status["problem"].as_str().unwrap();
+            let expected = format!("cannot apply ClusterFederatedTrustDomain partner: {problem}");
+            assert_eq!(
+                cluster.failures.list(),
+                [(ServerJob::KubernetesFederations, expected)]
+            );
+            cluster.objects.delete(&path);
+            assert_eq!(settled_count().await, 0);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -19,6 +19,7 @@ mod leader_job;
 mod object_stream;
 pub mod publication;
 mod resource_actor;
+mod resource_problems;
 mod scheduled_pod;
 pub mod settings;
 mod signer;

@@ -24,7 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 pub struct Watcher {
     api: KubernetesClient,
     entropy: Arc<dyn Entropy>,
-    failures: JobFailures,
+    pub(crate) failures: JobFailures,
     /// The current error of each failing watch, by resource name.
     problems: Arc<Mutex<BTreeMap<&'static str, String>>>,
 }

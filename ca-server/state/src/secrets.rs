@@ -135,6 +135,12 @@ pub(crate) fn secret_access_action(allow: bool) -> &'static str {
 }
 
 impl State {
+    /// Returns true if the workloads of this entry may read a secret.
+    #[must_use]
+    pub fn entry_has_secret(&self, id: &EntryId) -> bool {
+        self.secrets.of_entry(id).next().is_some()
+    }
+
     fn create_secret(
         &mut self,
         context: &mut ApplyContext<'_>,

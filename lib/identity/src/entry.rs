@@ -134,7 +134,8 @@ pub struct RegistrationEntry {
     pub key_type: KeyType,
     /// Whether its workloads receive only ML-DSA roots, and therefore reject peers with classical certificates.
     pub require_post_quantum: bool,
-    /// The `owner` of the configuration files that manage it, or empty. It has no effect on authorization.
+    /// The `owner` of the configuration files that manage it, the UID of a Kubernetes resource that took it over, or
+    /// empty. It has no effect on authorization.
     pub owner: String,
 }
 

@@ -6,6 +6,7 @@
 )]
 
 mod client;
+pub mod label_selector;
 pub mod object;
 pub mod pod;
 pub mod selectors;

@@ -47,6 +47,10 @@ pub enum ServerJob {
     LostCommits,
     /// Renewing this server's peer key.
     PeerKey,
+    /// A custom resource for entries is invalid or rejected.
+    KubernetesEntries,
+    /// A custom resource for a federation is invalid or rejected.
+    KubernetesFederations,
 }
 
 impl ServerJob {
@@ -71,6 +75,7 @@ impl ServerJob {
             Self::OtherCluster => "other-cluster",
             Self::LostCommits => "lost-commits",
             Self::PeerKey => "peer-key",
+            Self::KubernetesEntries | Self::KubernetesFederations => "kubernetes-resource",
         }
     }
 }

@@ -119,7 +119,13 @@ async fn an_unreachable_cluster_is_reported_and_delays_no_other() {
         refusal.contains("not assigned to Kubernetes cluster east"),
         "{refusal}"
     );
-    let (jobs, reasons): (Vec<_>, Vec<_>) = fleet.east.failures.list().into_iter().unzip();
+    let mut failures = fleet.east.failures.list();
+    let (_, rejected) = failures.pop().unwrap();
+    assert!(
+        rejected.starts_with("Kubernetes cluster east: cannot apply ClusterSPIFFEID west"),
+        "{rejected}"
+    );
+    let (jobs, reasons): (Vec<_>, Vec<_>) = failures.into_iter().unzip();
     assert_eq!(
         jobs,
         [ServerJob::KubernetesWatch, ServerJob::KubernetesCluster]
@@ -134,6 +140,9 @@ async fn an_unreachable_cluster_is_reported_and_delays_no_other() {
     fleet.install_west();
     assert_eq!(fleet.entries().await, ["east /east/web", "west /west/web"]);
     assert!(fleet.west.get(BUNDLE).is_some());
+    fleet.east.objects.delete(&format!("{IDS}/west"));
+    fleet.west.delete(&format!("{IDS}/east"));
+    assert_eq!(fleet.entries().await.len(), 2);
     assert_eq!(fleet.east.failures.list(), []);
 }
 

@@ -31,10 +31,6 @@ impl<T: PartialEq> ObjectMap<T> {
         self.objects.iter()
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = &String> {
-        self.objects.keys()
-    }
-
     pub fn values(&self) -> impl Iterator<Item = &T> {
         self.objects.values()
     }

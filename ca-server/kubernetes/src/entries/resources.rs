@@ -10,12 +10,12 @@ use mintmark_identity::entry::{EntryId, KeyType, RegistrationEntry};
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_k8s::label_selector::LabelSelector;
 use mintmark_k8s::object::ObjectMetadata;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::go_duration;
-use super::label_selector::LabelSelector;
 use super::settings::EntrySettings;
 use super::template::Template;
 
@@ -30,8 +30,11 @@ pub struct ClusterSpiffeId {
     class_name: String,
     /// Whether the resource has a status that may belong to another controller.
     pub has_foreign_status: bool,
-    /// The pod selection. It is retained even if the rule is invalid, so that a typo does not cause the selected pods
-    /// to receive a fallback identity.
+    pub is_of_other_class: bool,
+    /// Whether it applies only to pods that no regular resource selects.
+    pub is_fallback: bool,
+    /// `None` if the selectors are unreadable. They apply even if the rule is invalid, so that a typo neither delays a
+    /// withdrawal nor gives new pods a fallback identity.
     pub selection: Option<PodSelection>,
     /// The parsed spec, or the reason why it is invalid.
     pub rule: Result<PodEntryRule, String>,
@@ -42,8 +45,6 @@ pub struct ClusterSpiffeId {
 pub struct PodSelection {
     pub namespace_selector: LabelSelector,
     pub pod_selector: LabelSelector,
-    /// Whether it applies only to pods that no regular resource selects.
-    pub is_fallback: bool,
 }
 
 /// Renders the entry of a selected pod.
@@ -64,6 +65,8 @@ pub struct ClusterStaticEntry {
     pub metadata: ObjectMetadata,
     /// Whether the resource has a status that may belong to another controller.
     pub has_foreign_status: bool,
+    pub is_of_other_class: bool,
+    class_name: String,
     spec: Result<StaticEntrySpec, String>,
 }
 
@@ -96,7 +99,6 @@ struct ClusterSpiffeIdSpec {
     downstream: bool,
     #[serde(rename = "autoPopulateDNSNames")]
     auto_populate_dns_names: bool,
-    fallback: bool,
     hint: String,
     key_type: String,
     require_post_quantum: bool,
@@ -124,7 +126,6 @@ struct StaticEntrySpec {
     store_svid: bool,
     key_type: String,
     require_post_quantum: bool,
-    class_name: String,
 }
 
 fn read_metadata(object: &Value) -> ObjectMetadata {
@@ -136,6 +137,11 @@ fn read_metadata(object: &Value) -> ObjectMetadata {
     }
 }
 
+fn read_class_name(object: &Value) -> String {
+    let class_name = object.pointer("/spec/className").and_then(Value::as_str);
+    class_name.unwrap_or_default().to_owned()
+}
+
 fn read_spec<T: for<'a> Deserialize<'a>>(object: &Value) -> Result<T, String> {
     let spec = object.get("spec").ok_or("spec is missing")?;
     T::deserialize(spec).map_err(|error| error.to_string())
@@ -143,7 +149,6 @@ fn read_spec<T: for<'a> Deserialize<'a>>(object: &Value) -> Result<T, String> {
 
 impl From<Value> for ClusterSpiffeId {
     fn from(object: Value) -> Self {
-        let class_name = object.pointer("/spec/className").and_then(Value::as_str);
         let (metadata, spec) = (
             read_metadata(&object),
             read_spec::<ClusterSpiffeIdSpec>(&object),
@@ -151,16 +156,18 @@ impl From<Value> for ClusterSpiffeId {
         let selection = spec.as_ref().ok().map(|spec| PodSelection {
             namespace_selector: spec.namespace_selector.clone().unwrap_or_default(),
             pod_selector: spec.pod_selector.clone().unwrap_or_default(),
-            is_fallback: spec.fallback
-                || metadata
-                    .labels
-                    .get(FALLBACK_LABEL)
-                    .is_some_and(|value| value == "true"),
         });
+        let is_fallback = object.pointer("/spec/fallback") == Some(&Value::Bool(true))
+            || metadata
+                .labels
+                .get(FALLBACK_LABEL)
+                .is_some_and(|value| value == "true");
         Self {
             metadata,
-            class_name: class_name.unwrap_or_default().to_owned(),
+            class_name: read_class_name(&object),
             has_foreign_status: object.get("status").is_some(),
+            is_of_other_class: false,
+            is_fallback,
             selection,
             rule: spec.and_then(PodEntryRule::new),
         }
@@ -172,7 +179,10 @@ impl ClusterSpiffeId {
     pub fn check_class(&mut self, settings: &EntrySettings) {
         match settings.check_class(&self.class_name) {
             Ok(()) => self.has_foreign_status = false,
-            Err(problem) => (self.selection, self.rule) = (None, Err(problem)),
+            Err(problem) => {
+                self.is_of_other_class = true;
+                (self.selection, self.rule) = (None, Err(problem));
+            }
         }
     }
 }
@@ -182,6 +192,8 @@ impl From<Value> for ClusterStaticEntry {
         Self {
             metadata: read_metadata(&object),
             has_foreign_status: object.get("status").is_some(),
+            is_of_other_class: false,
+            class_name: read_class_name(&object),
             spec: read_spec(&object),
         }
     }
@@ -264,10 +276,15 @@ impl PodEntryRule {
 impl ClusterStaticEntry {
     /// Disables the resource if it belongs to another class.
     pub fn check_class(&mut self, settings: &EntrySettings) {
-        match settings.check_class(self.spec.as_ref().map_or("", |spec| &spec.class_name)) {
+        match settings.check_class(&self.class_name) {
             Ok(()) => self.has_foreign_status = false,
-            Err(problem) => self.spec = Err(problem),
+            Err(problem) => (self.is_of_other_class, self.spec) = (true, Err(problem)),
         }
+    }
+
+    /// Returns the reason why the spec is unreadable or ignored.
+    pub fn spec_problem(&self) -> Option<&str> {
+        self.spec.as_ref().err().map(String::as_str)
     }
 
     /// Converts the resource to an entry.

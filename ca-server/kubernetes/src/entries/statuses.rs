@@ -1,4 +1,4 @@
-//! Updates the status of custom resources with statistics, and records an event if there is a problem.
+//! Updates the status of custom resources with statistics, and reports problems there, in an event and to `doctor`.
 //!
 //! A status is written only when it changes.
 
@@ -8,41 +8,49 @@ use mintmark_k8s::KubernetesClient;
 use mintmark_k8s::object::ObjectMetadata;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use serde::de::IgnoredAny;
+use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use serde_json::{Value, json};
 
-use super::view::{EntryOutcome, KubernetesView};
-use super::{GROUP, OutcomesByOwner};
-use crate::events::{EventSubject, record_warning};
+use super::OutcomesByGroup;
+use super::entry_ids::EntryGroup;
+use super::plan::EntryOutcome;
+use super::view::KubernetesView;
+use crate::events::{EventSubject, record_warning, truncate_message};
+use crate::resource_problems::{API_VERSION, ResourceKind, ResourceProblems};
 
-const API_VERSION: &str = "spire.spiffe.io/v1alpha1";
-
-/// The last reported status of each resource, by UID.
-#[derive(Debug, Default)]
-pub struct ResourceStatuses(BTreeMap<String, WrittenStatus>);
+#[derive(Debug)]
+pub struct ResourceStatuses {
+    /// The last reported status of each resource, by UID.
+    written: BTreeMap<String, WrittenStatus>,
+    problems: ResourceProblems,
+}
 
 #[derive(Debug, Default, PartialEq)]
 struct WrittenStatus {
     /// `None` if the status belongs to another controller.
     status: Option<Value>,
     /// The reason and message of the event.
-    problem: Option<(&'static str, String)>,
+    event: Option<(&'static str, String)>,
+    /// Why the resource is invalid or rejected.
+    problem: Option<String>,
 }
 
-/// The outcomes of one resource, summed over all owners.
+/// The outcomes of one resource, summed over all groups.
 #[derive(Debug, Default)]
 struct ResourceCounts<'a> {
     wanted: usize,
     masked: usize,
     failed: usize,
     refused: usize,
-    problem: Option<&'a str>,
+    /// The first problem, and the group that has it.
+    problem: Option<(&'a str, &'a EntryGroup)>,
     unusable_name: Option<&'a str>,
 }
 
 impl<'a> ResourceCounts<'a> {
-    fn add(&mut self, outcome: &'a EntryOutcome) {
+    fn add(&mut self, group: &'a EntryGroup, outcome: &'a EntryOutcome) {
         let (count, problem) = match outcome {
+            EntryOutcome::Undecided => return,
             EntryOutcome::Desired => (&mut self.wanted, None),
             EntryOutcome::UnusableName(problem) => {
                 self.unusable_name.get_or_insert(problem.as_str());
@@ -53,22 +61,31 @@ impl<'a> ResourceCounts<'a> {
             EntryOutcome::Refused(problem) => (&mut self.refused, Some(problem)),
         };
         *count += 1;
-        self.problem = self.problem.or(problem.map(String::as_str));
+        self.problem = self.problem.or(problem.map(|text| (text.as_str(), group)));
+    }
+
+    fn describe_problem(
+        &self,
+        invalid_spec: Option<&str>,
+        view: &KubernetesView,
+    ) -> Option<String> {
+        Some(match (invalid_spec, self.problem) {
+            (Some(text), _) | (None, Some((text, EntryGroup::Static))) => truncate_message(text),
+            (None, Some((text, EntryGroup::Pod(uid)))) => {
+                let pod = &view.pods.get(uid)?.metadata;
+                truncate_message(&format!("pod {}/{}: {text}", pod.namespace, pod.name))
+            }
+            (None, None) => return None,
+        })
     }
 
     /// A missing entry takes precedence over an unusable name.
     fn event(&self, invalid_spec: Option<&str>) -> Option<(&'static str, String)> {
-        match invalid_spec.or(self.problem) {
+        match invalid_spec.or(self.problem.map(|(text, _)| text)) {
             Some(problem) => Some(("NoRegistrationEntry", problem.to_owned())),
             None => Some(("UnusableDNSName", self.unusable_name?.to_owned())),
         }
     }
-}
-
-/// The API names of a resource kind.
-struct ResourceKind {
-    kind: &'static str,
-    plural: &'static str,
 }
 
 const SPIFFE_ID: ResourceKind = ResourceKind {
@@ -81,21 +98,32 @@ const STATIC_ENTRY: ResourceKind = ResourceKind {
 };
 
 impl ResourceStatuses {
+    pub fn new(failures: JobFailures) -> Self {
+        let job = ServerJob::KubernetesEntries;
+        Self {
+            written: BTreeMap::new(),
+            problems: ResourceProblems { failures, job },
+        }
+    }
+
     /// Writes the statuses that have changed.
     pub async fn write_changed(
         &mut self,
         api: &KubernetesClient,
         host: &Host,
         view: &KubernetesView,
-        outcomes: &OutcomesByOwner,
+        outcomes: &OutcomesByGroup,
     ) {
-        self.0.retain(|uid, _| {
+        self.written.retain(|uid, _| {
             view.cluster_spiffe_ids.get(uid).is_some() || view.static_entries.get(uid).is_some()
         });
         let mut counts: BTreeMap<&str, ResourceCounts<'_>> = BTreeMap::new();
-        for (by, outcome) in outcomes.values().flatten() {
-            counts.entry(by).or_default().add(outcome);
+        for (group, outcomes) in outcomes {
+            for (uid, outcome) in outcomes {
+                counts.entry(uid).or_default().add(group, outcome);
+            }
         }
+        let mut statuses = Vec::new();
         for (uid, resource) in view.cluster_spiffe_ids.iter() {
             let counts = counts.remove(uid.as_str()).unwrap_or_default();
             let (selected, ignored) = view.count_selected_and_ignored_namespaces(resource);
@@ -108,25 +136,40 @@ impl ResourceStatuses {
                 "entriesToSet": counts.wanted + counts.refused,
                 "entryFailures": counts.refused,
             }});
-            let problem = resource.rule.as_ref().err().map(String::as_str);
-            let problem = counts.event(problem);
-            let status = (!resource.has_foreign_status).then_some(status);
-            let next = WrittenStatus { status, problem };
-            self.write_one(api, host, &SPIFFE_ID, &resource.metadata, next)
-                .await;
+            let invalid_spec = resource.rule.as_ref().err().map(String::as_str);
+            let problem = counts.describe_problem(invalid_spec, view);
+            let next = WrittenStatus {
+                status: (!resource.has_foreign_status).then_some(status),
+                event: counts.event(invalid_spec),
+                problem: problem.filter(|_| !resource.is_of_other_class),
+            };
+            statuses.push((SPIFFE_ID, &resource.metadata, next));
         }
         for (uid, resource) in view.static_entries.iter() {
             let counts = counts.remove(uid.as_str()).unwrap_or_default();
             let status = json!({
-                "rendered": counts.failed == 0,
+                "rendered": counts.failed == 0 && !resource.is_of_other_class,
                 "masked": counts.masked > 0,
                 "set": counts.wanted > 0,
             });
-            let problem = counts.event(None);
-            let status = (!resource.has_foreign_status).then_some(status);
-            let next = WrittenStatus { status, problem };
-            self.write_one(api, host, &STATIC_ENTRY, &resource.metadata, next)
-                .await;
+            let invalid_spec = resource.spec_problem();
+            let problem = counts.describe_problem(invalid_spec, view);
+            let next = WrittenStatus {
+                status: (!resource.has_foreign_status).then_some(status),
+                event: counts.event(invalid_spec),
+                problem: problem.filter(|_| !resource.is_of_other_class),
+            };
+            statuses.push((STATIC_ENTRY, &resource.metadata, next));
+        }
+        let problems: Vec<_> = statuses
+            .iter()
+            .filter_map(|(kind, metadata, next)| {
+                Some((*kind, metadata.name.as_str(), next.problem.as_deref()?))
+            })
+            .collect();
+        self.problems.report(&problems);
+        for (kind, metadata, next) in statuses {
+            self.write_one(api, host, kind, metadata, next).await;
         }
     }
 
@@ -134,42 +177,45 @@ impl ResourceStatuses {
         &mut self,
         api: &KubernetesClient,
         host: &Host,
-        kind: &ResourceKind,
+        kind: ResourceKind,
         metadata: &ObjectMetadata,
         next: WrittenStatus,
     ) {
-        let told = self.0.entry(metadata.uid.clone()).or_default();
-        if *told == next {
+        let written = self.written.entry(metadata.uid.clone()).or_default();
+        if *written == next {
             return;
         }
-        let ResourceKind { kind, plural } = kind;
         let name = &metadata.name;
-        if next.status.is_some() && told.status != next.status {
-            let object = json!({
-                "apiVersion": API_VERSION,
-                "kind": kind,
-                "metadata": {"name": name},
-                "status": next.status,
-            });
-            let path = format!("{GROUP}/{plural}/{name}/status");
-            if let Err(error) = api.apply::<IgnoredAny>(&path, &object).await {
-                let error = describe_with_causes(&error);
+        if let Some(status) = &next.status
+            && (written.status != next.status || written.problem != next.problem)
+        {
+            let mut explained = status.clone();
+            if let Some((fields, problem)) = explained.as_object_mut().zip(next.problem.as_ref()) {
+                fields.insert("problem".to_owned(), json!(problem));
+            }
+            let mut result = kind.write_status(api, name, &explained).await;
+            // SPIRE's CRDs and our older ones lack the field.
+            if result
+                .as_ref()
+                .is_err_and(|error| describe_with_causes(error).contains("problem"))
+            {
+                result = kind.write_status(api, name, status).await;
+            }
+            if let Err(error) = result {
+                let (kind, error) = (kind.kind, describe_with_causes(&error));
                 tracing::warn!(kind, name, error, "failed to update a resource's status");
                 return;
             }
         }
-        if let Some((reason, problem)) = next
-            .problem
-            .as_ref()
-            .filter(|_| told.problem != next.problem)
+        if let Some((reason, problem)) = next.event.as_ref().filter(|_| written.event != next.event)
         {
             let subject = EventSubject {
                 api_version: API_VERSION,
-                kind,
+                kind: kind.kind,
                 metadata,
             };
             record_warning(api, &subject, reason, problem, host).await;
         }
-        *told = next;
+        *written = next;
     }
 }

@@ -1,8 +1,12 @@
 //! Resources become entries, and nothing else changes.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+mod random_edits;
+
 use std::time::Duration;
 
+use futures_util::future::{AbortHandle, abortable};
+use mintmark_identity::entry::RegistrationEntry;
 use mintmark_proto::mintmark::raft::v1::DeleteEntries;
 use serde_json::{Value, json};
 
@@ -31,6 +35,12 @@ fn with_reconciler(cluster: TestCluster, raw: RawEntrySettings) -> TestCluster {
     let labels = json!({"metadata": {"labels": {"backend": "true"}}});
     objects.put("/api/v1/namespaces/shop", labels);
     objects.put(POD_PATH, pod());
+    start_reconciler(&cluster, raw);
+    cluster
+}
+
+/// Aborting the controller and starting another has the effect of a leader change.
+fn start_reconciler(cluster: &TestCluster, raw: RawEntrySettings) -> AbortHandle {
     let raw = RawKubernetes {
         cluster: Some("prod".to_owned()),
         entries: Some(raw),
@@ -47,8 +57,16 @@ fn with_reconciler(cluster: TestCluster, raw: RawEntrySettings) -> TestCluster {
         cluster: settings.cluster,
         settings: settings.entries.unwrap(),
     };
-    tasks.spawn("entries", async move { entries.run().await });
+    let (job, handle) = abortable(async move { entries.run().await });
+    tasks.spawn("entries", job.map(|_| ()));
+    handle
+}
+
+fn stored_entries(cluster: &TestCluster) -> Vec<RegistrationEntry> {
     cluster
+        .server
+        .consensus
+        .read(|state| state.entries().cloned().collect())
 }
 
 /// The entries that resources made, as `SPIFFE ID < parent: selectors`, once there are so many.
@@ -483,5 +501,103 @@ async fn resources_set_the_key_type_and_an_unusable_one_does_not_block_others() 
     assert_eq!(
         cluster.server.consensus.read(key_types),
         ["", "ec-p384", "rsa-2048"].into()
+    );
+}
+
+/// Creates or edits a resource that gives every pod the identity of its service account.
+fn put_istio_style(cluster: &TestCluster, name: &str, mut spec: Value) {
+    spec.as_object_mut()
+        .unwrap()
+        .entry("spiffeIDTemplate")
+        .or_insert_with(|| json!(ISTIO_STYLE));
+    let resource = json!({"metadata": {"uid": name}, "spec": spec});
+    cluster.objects.put(&format!("{IDS}/{name}"), resource);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_resource_is_reported_until_it_is_corrected() {
+    let cluster = cluster(RawEntrySettings::default()).await;
+    cluster.finish_upgrade().await;
+    put_istio_style(&cluster, "chart", json!({"fallback": true}));
+    settled_paths(&cluster).await;
+    let problem =
+        || cluster.objects.get(&format!("{IDS}/shop")).unwrap()["status"]["problem"].take();
+    for (spec, words) in [
+        (
+            json!({"spiffeIDTemplate": "{{ .TrustDomain }"}),
+            "spiffeIDTemplate",
+        ),
+        (json!({"admin": true}), "allow_roles"),
+        (
+            json!({"dnsNameTemplates": ["{{ .PodMeta.Labels.x }}"]}),
+            "pod shop/web-1",
+        ),
+        (json!({"keyType": "ml-dsa-65"}), "ML-DSA"),
+        (
+            json!({"spiffeIDTemplate": "spiffe://example.org/mintmark/x"}),
+            "/mintmark/x",
+        ),
+    ] {
+        let before = stored_entries(&cluster);
+        put_istio_style(&cluster, "shop", spec);
+        assert_eq!(settled_paths(&cluster).await, ["/ns/shop/sa/web"]);
+        assert_eq!(stored_entries(&cluster), before);
+        assert!(problem().to_string().contains(words), "{}", problem());
+        let (_, finding) = cluster.failures.list().remove(0);
+        assert!(
+            finding.contains("ClusterSPIFFEID shop") && finding.contains(words),
+            "{finding}"
+        );
+
+        put_istio_style(&cluster, "shop", json!({}));
+        settled_paths(&cluster).await;
+        assert_eq!((problem(), cluster.failures.list()), (Value::Null, vec![]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handover_updates_the_entry_in_place_in_any_format() {
+    for is_upgraded in [false, true] {
+        let cluster = cluster(RawEntrySettings::default()).await;
+        if is_upgraded {
+            cluster.finish_upgrade().await;
+        }
+        let settled = async || {
+            assert_eq!(settled_paths(&cluster).await.len(), 1);
+            let entry = stored_entries(&cluster).remove(0);
+            assert_eq!(entry.id.as_str(), "k8s.pod-uid.chart.prod");
+            (entry.selectors.len(), entry.dns_names.len())
+        };
+        put_istio_style(&cluster, "chart", json!({"fallback": true}));
+        for (spec, expected) in [
+            (json!({"dnsNameTemplates": ["web.test"]}), (1, 1)),
+            (
+                json!({"workloadSelectorTemplates": ["k8s:ns:shop"]}),
+                (2, 0),
+            ),
+        ] {
+            assert_eq!(settled().await, (1, 0));
+            put_istio_style(&cluster, "shop", spec);
+            assert_eq!(settled().await, expected);
+            cluster.objects.delete(&format!("{IDS}/shop"));
+        }
+        assert_eq!(settled().await, (1, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_entry_of_a_rejected_resource_follows_a_node_that_registers_again() {
+    let cluster = cluster(RawEntrySettings::default()).await;
+    put_istio_style(&cluster, "shop", json!({}));
+    let before = entries(&cluster, 1).await.remove(0);
+    let reserved = json!({"spiffeIDTemplate": "spiffe://example.org/mintmark/x"});
+    put_istio_style(&cluster, "shop", reserved);
+    cluster.warning_about("shop").await;
+    let node = json!({"metadata": {"uid": "new-uid"}});
+    cluster.objects.put("/api/v1/nodes/node1", node);
+    settled_paths(&cluster).await;
+    assert_eq!(
+        entries(&cluster, 1).await,
+        [before.replace("node-uid", "new-uid")]
     );
 }

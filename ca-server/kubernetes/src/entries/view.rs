@@ -1,28 +1,23 @@
 //! A cache of Kubernetes objects, and the entries derived from them. This module does no I/O.
 //!
-//! Each entry belongs to an *owner*, a pod or a `ClusterStaticEntry`, whose UID is part of the entry's ID prefix. A
-//! change to one owner therefore affects only its own entries. The view must not be acted on until every kind has been
-//! listed once.
+//! The view must not be acted on until every kind has been listed once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_k8s::ObjectChange;
 use mintmark_k8s::object::ObjectMetadata;
-use mintmark_state::cluster_of_entry;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::entry_ids::EntryGroup;
 use super::object_map::ObjectMap;
-use super::resources::{ClusterSpiffeId, ClusterStaticEntry, PodSelection};
+use super::plan::{Candidate, DesiredEntries, EntryOutcome};
+use super::resources::{ClusterSpiffeId, ClusterStaticEntry};
 use super::settings::EntrySettings;
 use super::watched_objects::{Namespace, PodOrNode, ServicePods};
 use crate::settings::ClusterName;
-
-/// ID prefix of managed entries.
-pub const ID_PREFIX: &str = "k8s.";
-/// Used in place of the resource UID in the ID of a static entry.
-const STATIC_ENTRY_MARKER: &str = "static";
 
 /// Maximum number of resources per pod in a connected cluster. The leader's memory usage is proportional to the number
 /// of resources multiplied by the number of pods.
@@ -55,46 +50,20 @@ impl ViewChange {
     }
 }
 
-/// The outcome of one `ClusterSPIFFEID` for one pod, or of a static entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EntryOutcome {
-    /// An entry should exist.
-    Desired,
-    /// An entry should exist, but one of its DNS names does not work.
-    UnusableName(String),
-    /// Another resource produces the same entry.
-    MaskedByOtherResource,
-    /// The entry could not be rendered.
-    Failed(String),
-    /// The entry was rejected.
-    Refused(String),
-}
-
-/// The desired entries of one owner.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct DesiredEntries {
-    pub entries: Vec<RegistrationEntry>,
-    /// Entries that belong to invalid resources. They are left unchanged, so that a typo does not cause running pods to
-    /// lose their identities.
-    pub unchanged: Vec<EntryId>,
-    /// Outcomes by resource UID.
-    pub outcomes: BTreeMap<String, EntryOutcome>,
-}
-
 /// The cached objects that entries depend on.
 #[derive(Debug)]
 pub struct KubernetesView {
-    pub cluster: ClusterName,
+    cluster: ClusterName,
     trust_domain: TrustDomain,
     settings: EntrySettings,
     pub cluster_spiffe_ids: ObjectMap<ClusterSpiffeId>,
     pub static_entries: ObjectMap<ClusterStaticEntry>,
     pub namespaces: ObjectMap<Namespace>,
     nodes: ObjectMap<PodOrNode>,
-    pods: ObjectMap<PodOrNode>,
+    pub pods: ObjectMap<PodOrNode>,
     services: ObjectMap<ServicePods>,
-    /// Owners whose entries need to be reconciled.
-    pub dirty_owner_uids: BTreeSet<String>,
+    /// Groups whose entries need to be reconciled.
+    pub dirty_groups: BTreeSet<EntryGroup>,
 }
 
 impl KubernetesView {
@@ -110,7 +79,7 @@ impl KubernetesView {
             nodes: ObjectMap::default(),
             pods: ObjectMap::default(),
             services: ObjectMap::default(),
-            dirty_owner_uids: BTreeSet::new(),
+            dirty_groups: BTreeSet::new(),
         }
     }
 
@@ -135,7 +104,7 @@ impl KubernetesView {
         rules.any(|rule| rule.adds_service_dns_names)
     }
 
-    /// Applies a change and marks the affected owners dirty.
+    /// Applies a change and marks the affected groups dirty.
     pub fn update(&mut self, change: ViewChange) {
         let settings = &self.settings;
         match change {
@@ -155,12 +124,9 @@ impl KubernetesView {
                     .iter_mut()
                     .for_each(|one| one.check_class(settings));
                 let changed = self.static_entries.update(change, |one| &one.metadata.uid);
-                // The previous version may have masked another resource.
-                if changed.values().any(Option::is_some) {
-                    self.dirty_owner_uids
-                        .extend(self.static_entries.keys().cloned());
+                if !changed.is_empty() {
+                    self.dirty_groups.insert(EntryGroup::Static);
                 }
-                self.dirty_owner_uids.extend(changed.into_keys());
             }
             ViewChange::Namespaces(change) => {
                 let all = &mut self.namespaces;
@@ -173,7 +139,8 @@ impl KubernetesView {
             }
             ViewChange::Pods(change) => {
                 let changed = self.pods.update(change, |one| &one.metadata.uid);
-                self.dirty_owner_uids.extend(changed.into_keys());
+                self.dirty_groups
+                    .extend(changed.into_keys().map(EntryGroup::Pod));
             }
             ViewChange::Services(change) => {
                 let services = &mut self.services;
@@ -185,8 +152,8 @@ impl KubernetesView {
                         members.collect::<BTreeSet<_>>()
                     });
                     let changed = before.symmetric_difference(&now);
-                    self.dirty_owner_uids
-                        .extend(changed.map(|(pod, _)| (*pod).clone()));
+                    self.dirty_groups
+                        .extend(changed.map(|(pod, _)| EntryGroup::Pod((*pod).clone())));
                 }
             }
         }
@@ -194,64 +161,35 @@ impl KubernetesView {
 
     fn mark_pods(&mut self, is_concerned: impl Fn(&PodOrNode) -> bool) {
         let pods = self.pods.iter().filter(|(_, pod)| is_concerned(pod));
-        self.dirty_owner_uids
-            .extend(pods.map(|(uid, _)| uid.clone()));
+        self.dirty_groups
+            .extend(pods.map(|(uid, _)| EntryGroup::Pod(uid.clone())));
     }
 
-    /// Marks all known owners as dirty, as well as `owners`, the owners of existing entries.
-    pub fn mark_all_dirty(&mut self, owners: impl IntoIterator<Item = String>) {
-        self.dirty_owner_uids.extend(owners);
-        self.dirty_owner_uids.extend(self.pods.keys().cloned());
-        self.dirty_owner_uids
-            .extend(self.static_entries.keys().cloned());
+    /// Marks all known groups as dirty, as well as those of the stored entries.
+    pub fn mark_all_dirty(&mut self, stored: Vec<EntryGroup>) {
+        self.dirty_groups.extend(stored);
+        self.dirty_groups.insert(EntryGroup::Static);
+        self.mark_pods(|_| true);
     }
 
-    /// Returns the owner of an entry, or `None` if this controller does not manage it.
     #[must_use]
-    pub fn owner_uid_of(&self, id: &EntryId) -> Option<String> {
-        let (owner, _) = id.as_str().strip_prefix(ID_PREFIX)?.split_once('.')?;
-        (cluster_of_entry(id)? == self.cluster.as_str()).then(|| owner.to_owned())
-    }
-
-    /// Returns the UID of the resource that produced one of this owner's entries.
-    #[must_use]
-    pub fn resource_uid_of(&self, id: &EntryId, owner: &str) -> Option<String> {
-        let rest = id.as_str().strip_prefix(&Self::id_prefix(owner))?;
-        let (resource, _) = rest.split_once('.')?;
-        Some(match resource {
-            STATIC_ENTRY_MARKER => owner.to_owned(),
-            resource => resource.to_owned(),
-        })
-    }
-
-    /// Returns the ID prefix of an owner's entries.
-    #[must_use]
-    pub fn id_prefix(owner: &str) -> String {
-        format!("{ID_PREFIX}{owner}.")
-    }
-
-    fn entry_id(&self, owner: &str, resource: &str) -> Result<EntryId, String> {
-        let id = format!(
-            "{}{resource}.{}",
-            Self::id_prefix(owner),
-            self.cluster.as_str()
-        );
-        EntryId::parse(id).map_err(|error| error.to_string())
-    }
-
-    /// Computes the entries that an owner should have.
-    #[must_use]
-    pub fn desired_entries(&self, owner: &str) -> DesiredEntries {
-        let mut plan = DesiredEntries::default();
-        if let Some(entry) = self.static_entries.get(owner) {
-            let made = self
-                .entry_id(owner, STATIC_ENTRY_MARKER)
-                .and_then(|id| entry.to_entry(id));
-            plan.add(owner, made.and_then(|entry| self.checked(entry)));
-        } else if let Some(pod) = self.pods.get(owner).filter(|pod| !pod.has_ended) {
-            self.plan_pod(pod, &mut plan);
+    pub fn desired_static_entries(&self) -> DesiredEntries {
+        let resources = self.static_entries.values();
+        let mut resources: Vec<_> = resources.filter(|one| !one.is_of_other_class).collect();
+        resources.sort_by_key(|one| &one.metadata.creation_timestamp);
+        let candidates = resources.into_iter().map(|resource| {
+            let id = EntryGroup::Static.entry_id(&resource.metadata.uid, &self.cluster);
+            let entry = id.and_then(|id| self.checked(resource.to_entry(id)?));
+            Candidate {
+                resource_uid: resource.metadata.uid.clone(),
+                is_fallback: false,
+                entry: entry.map_err(EntryOutcome::Failed),
+            }
+        });
+        DesiredEntries {
+            candidates: candidates.collect(),
+            parent: None,
         }
-        plan
     }
 
     /// Counts the namespaces that a resource selects, and how many of those are ignored.
@@ -271,48 +209,75 @@ impl KubernetesView {
         })
     }
 
-    /// Returns the resources that select a pod, oldest first.
-    fn rules_for(&self, pod: &PodOrNode) -> Vec<(&ClusterSpiffeId, &PodSelection)> {
-        let metadata = &pod.metadata;
-        let namespace = self
-            .namespaces
-            .get(&metadata.namespace)
-            .map(|one| &one.metadata.labels);
-        let Some(namespace) =
-            namespace.filter(|_| !self.settings.ignores_namespace(&metadata.namespace))
-        else {
-            return Vec::new();
-        };
-        let rules = self.cluster_spiffe_ids.values();
-        let rules = rules.filter_map(|one| Some((one, one.selection.as_ref()?)));
-        let mut rules: Vec<_> = rules
-            .filter(|(_, rule)| {
-                rule.namespace_selector.matches(namespace)
-                    && rule.pod_selector.matches(&metadata.labels)
+    /// Returns the resources that select a pod, oldest first and fallbacks last. If a selector cannot be evaluated, its
+    /// resource keeps the pods that it has.
+    fn resources_for(
+        &self,
+        pod: &ObjectMetadata,
+        holders: &BTreeSet<String>,
+    ) -> Vec<&ClusterSpiffeId> {
+        let namespace = self.namespaces.get(&pod.namespace);
+        let resources = self.cluster_spiffe_ids.values();
+        let mut resources: Vec<_> = resources
+            .filter(|one| match (&one.selection, namespace) {
+                (Some(selection), _) if !selection.pod_selector.matches(&pod.labels) => false,
+                (Some(selection), Some(namespace)) => selection
+                    .namespace_selector
+                    .matches(&namespace.metadata.labels),
+                _ => !one.is_of_other_class && holders.contains(&one.metadata.uid),
             })
             .collect();
-        if rules.iter().any(|(_, rule)| !rule.is_fallback) {
-            rules.retain(|(_, rule)| !rule.is_fallback);
-        }
-        rules.sort_by_key(|(one, _)| (&one.metadata.creation_timestamp, &one.metadata.uid));
-        rules
+        resources.sort_by_key(|one| (one.is_fallback, &one.metadata.creation_timestamp));
+        resources
     }
 
-    fn plan_pod(&self, pod: &PodOrNode, plan: &mut DesiredEntries) {
-        let rules = self.rules_for(pod);
-        let Some(node) = self.nodes.get(&pod.node_name).filter(|_| !rules.is_empty()) else {
-            return;
+    /// Renders the entries of a pod. `holders` are the UIDs of the resources that its stored entries belong to.
+    #[must_use]
+    pub fn desired_pod_entries(&self, uid: &str, holders: &BTreeSet<String>) -> DesiredEntries {
+        let mut desired = DesiredEntries::default();
+        let pod = self.pods.get(uid).filter(|pod| !pod.has_ended);
+        let Some(pod) = pod.filter(|pod| !self.settings.ignores_namespace(&pod.metadata.namespace))
+        else {
+            return desired;
         };
-        let uid = &pod.metadata.uid;
-        let parent = self
-            .cluster
-            .agent_id(&self.trust_domain, &node.metadata.uid);
-        let Some(parent) = parent else {
-            return;
-        };
+        let resources = self.resources_for(&pod.metadata, holders);
+        // A Node can be deleted and registered again while its pods keep running.
+        let node = self
+            .nodes
+            .get(&pod.node_name)
+            .filter(|_| !resources.is_empty());
+        desired.parent = node.and_then(|node| {
+            self.cluster
+                .agent_id(&self.trust_domain, &node.metadata.uid)
+        });
+        let context = node.map(|node| self.template_context(pod, node));
+        for (index, resource) in resources.into_iter().enumerate() {
+            let is_within_limit =
+                index < RESOURCES_PER_POD_MAX || self.settings.assignment.is_none();
+            let entry = match desired.parent.as_ref().zip(context.as_ref()) {
+                Some((parent, context)) if is_within_limit => self
+                    .render(resource, &pod.metadata, parent, context)
+                    .map_err(EntryOutcome::Failed),
+                Some(_) if index == RESOURCES_PER_POD_MAX => Err(EntryOutcome::Failed(format!(
+                    "{RESOURCES_PER_POD_MAX} older resources already select the pod, so this and all newer ones are \
+                     ignored for it; narrow their podSelector or namespaceSelector"
+                ))),
+                _ if holders.contains(&resource.metadata.uid) => Err(EntryOutcome::Undecided),
+                _ => continue,
+            };
+            desired.candidates.push(Candidate {
+                resource_uid: resource.metadata.uid.clone(),
+                is_fallback: resource.is_fallback,
+                entry,
+            });
+        }
+        desired
+    }
+
+    fn template_context(&self, pod: &PodOrNode, node: &PodOrNode) -> Value {
         let ((pod_meta, pod_spec), (node_meta, node_spec)) =
             (pod.metadata_and_spec(), node.metadata_and_spec());
-        let data = json!({
+        json!({
             "TrustDomain": self.trust_domain.as_str(),
             "ClusterName": self.cluster.as_str(),
             "ClusterDomain": self.settings.cluster_domain,
@@ -320,33 +285,25 @@ impl KubernetesView {
             "PodSpec": pod_spec,
             "NodeMeta": node_meta,
             "NodeSpec": node_spec,
-        });
-        for (index, (resource, _)) in rules.into_iter().enumerate() {
-            let by = &resource.metadata.uid;
-            if index == RESOURCES_PER_POD_MAX && self.settings.assignment.is_some() {
-                let problem = format!(
-                    "{RESOURCES_PER_POD_MAX} older resources already select the pod, so this and all newer ones are \
-                     ignored for it; narrow their podSelector or namespaceSelector"
-                );
-                plan.add(by, Err(problem));
-                break;
-            }
-            let rule = match &resource.rule {
-                Ok(rule) => rule,
-                Err(problem) => {
-                    plan.unchanged.extend(self.entry_id(uid, by));
-                    plan.add(by, Err(problem.clone()));
-                    continue;
-                }
-            };
-            let names = match rule.adds_service_dns_names {
-                true => self.service_names(&pod.metadata),
-                false => Vec::new(),
-            };
-            let id = self.entry_id(uid, by);
-            let made = id.and_then(|id| rule.entry_for_pod(id, &parent, uid, &data, &names));
-            plan.add(by, made.and_then(|entry| self.checked(entry)));
-        }
+        })
+    }
+
+    fn render(
+        &self,
+        resource: &ClusterSpiffeId,
+        pod: &ObjectMetadata,
+        parent: &SpiffeId,
+        context: &Value,
+    ) -> Result<RegistrationEntry, String> {
+        let rule = resource.rule.as_ref().map_err(Clone::clone)?;
+        let names = if rule.adds_service_dns_names {
+            self.service_names(pod)
+        } else {
+            Vec::new()
+        };
+        let id =
+            EntryGroup::Pod(pod.uid.clone()).entry_id(&resource.metadata.uid, &self.cluster)?;
+        self.checked(rule.entry_for_pod(id, parent, &pod.uid, context, &names)?)
     }
 
     fn checked(&self, entry: RegistrationEntry) -> Result<RegistrationEntry, String> {
@@ -389,27 +346,5 @@ fn objects_of<T>(change: &mut ObjectChange<T>) -> &mut [T] {
     match change {
         ObjectChange::Snapshot(all) => all,
         ObjectChange::Upserted(one) | ObjectChange::Deleted(one) => std::slice::from_mut(one),
-    }
-}
-
-impl DesiredEntries {
-    fn add(&mut self, by: &str, made: Result<RegistrationEntry, String>) {
-        let outcome = match made {
-            Err(problem) => EntryOutcome::Failed(problem),
-            Ok(entry) => {
-                let is_same = |other: &RegistrationEntry| {
-                    other.spiffe_id == entry.spiffe_id
-                        && other.parent_id == entry.parent_id
-                        && other.selectors == entry.selectors
-                };
-                if self.entries.iter().any(is_same) {
-                    EntryOutcome::MaskedByOtherResource
-                } else {
-                    self.entries.push(entry);
-                    EntryOutcome::Desired
-                }
-            }
-        };
-        self.outcomes.insert(by.to_owned(), outcome);
     }
 }

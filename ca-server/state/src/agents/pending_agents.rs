@@ -63,7 +63,7 @@ impl State {
     }
 
     /// Converts the agent IDs in an entry to their stored form.
-    pub(crate) fn use_current_agent_ids(&self, entry: &mut RegistrationEntry) {
+    pub fn use_current_agent_ids(&self, entry: &mut RegistrationEntry) {
         if self.format_version() >= FORMAT_PENDING_AGENTS {
             rename(entry, |id| self.id_as_stored_in_entries(id));
         }

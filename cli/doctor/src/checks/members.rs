@@ -186,6 +186,12 @@ pub fn failed_job_finding(trouble: &Trouble) -> Finding {
             "existing entries keep working, but new pods get no entries or Pod Certificates, and deleted pods keep their entries",
             "fix the reported problem in the Kubernetes API or the servers' RBAC rules; the server retries automatically",
         ),
+        "kubernetes-resource" => (
+            "kubernetes-resource",
+            Severity::Warning,
+            "existing entries and federations stay as they were, but new pods that the resource selects may get no identity",
+            "correct the resource with `kubectl edit`, or revert its last change; deleting it withdraws its identities",
+        ),
         "kubernetes-cluster" => (
             "kubernetes-cluster",
             Severity::Warning,

@@ -27,6 +27,8 @@ struct ObjectStore {
     changes: Vec<ObjectEvent>,
     /// Paths at which every write is rejected.
     rejected_paths: Vec<String>,
+    /// Watches cannot continue from an earlier version.
+    compacted_version: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -63,6 +65,15 @@ impl FakeKubernetesObjects {
     pub fn delete(&self, path: &str) {
         self.0.send_modify(|store| {
             store.delete(path);
+        });
+    }
+
+    /// Discards the history, so that all watches miss their pending events and must list again.
+    pub fn compact(&self) {
+        self.0.send_modify(|store| {
+            store.version += 1;
+            store.compacted_version = store.version;
+            store.changes.clear();
         });
     }
 
@@ -176,6 +187,14 @@ impl FakeKubernetesObjects {
 impl ObjectStore {
     /// The first change of one kind after a version.
     fn next_event(&self, collection: &str, since: u64) -> Option<ObjectEvent> {
+        if since < self.compacted_version {
+            return Some(ObjectEvent {
+                version: u64::MAX,
+                kind: "ERROR",
+                path: collection.to_owned(),
+                object: json!({"code": 410}),
+            });
+        }
         let is_next = |event: &&ObjectEvent| {
             event.version > since && collection_of(&event.path) == collection
         };
