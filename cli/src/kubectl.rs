@@ -3,6 +3,7 @@
 //! The commands behave like their `mintmark` counterparts, using the admin sockets of the installation's daemons.
 
 mod explain_pod;
+mod failing_resources;
 mod installation;
 mod tunnel;
 

@@ -10,6 +10,7 @@ use mintmark_k8s::pod::{Container, Pod, Volume};
 use mintmark_proto::mintmark::agentadmin::v1::PodContainer;
 use serde::Deserialize;
 
+use super::failing_resources::describe_failing_resources;
 use super::installation::DaemonPod;
 use crate::command::explain;
 
@@ -79,7 +80,8 @@ pub async fn run(
     let explained = explain_subject(&subject, context).await;
     let obstacle = explain_missing_certificate(pod, kubectl).await;
     let obstacle = obstacle.or_else(|| find_obstacle(pod, container, agent));
-    let explanation = match (explained, obstacle) {
+    let has_obstacle = obstacle.is_some();
+    let mut explanation = match (explained, obstacle) {
         (explained, None) => explained.map_err(|failure| match (failure.exit(), agent) {
             (Exit::NotFound, Some(DaemonPod { namespace, name, .. })) => failure.with_next_step(format!(
                 "try again in a few seconds. If that does not help, see `kubectl -n {namespace} logs {name}`"
@@ -93,6 +95,13 @@ pub async fn run(
             explanation
         }
     };
+    if let Some(problems) = describe_failing_resources(pod, kubectl).await {
+        explanation.verdict = if has_obstacle || !explanation.matches.is_empty() {
+            format!("{}. Also, {problems}", explanation.verdict)
+        } else {
+            format!("the container has no identity: {problems}")
+        };
+    }
     explain::print(&explanation, context)
 }
 

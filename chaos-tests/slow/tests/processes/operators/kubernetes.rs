@@ -15,6 +15,8 @@ cd "$(dirname "$0")"
 case "$*" in
   "--context test get pods "*) cat pods.json ;;
   "--context test get pod web "*) cat pod.json ;;
+  "--context test get clusterspiffeids "*) cat resources.json ;;
+  "--context test get namespace shop "*) echo '{"metadata": {}}' ;;
   "--context test exec -i -n mintmark ca-server-0 -c server -- mintmark relay "*) exec ./mintmark relay "$SERVER" ;;
   "--context test exec -i -n mintmark ca-agent-x -c agent -- mintmark relay "*) exec ./mintmark relay "$AGENT" ;;
   *) echo "unexpected: $*" >&2; exit 1 ;;
@@ -109,6 +111,13 @@ fn kubectl_reaches_the_daemons_of_an_installation() {
     let explained = explain(&[]);
     let verdict = String::from_utf8(explained.stdout).unwrap();
     assert!(verdict.contains("is not ready"), "{verdict}");
+    let invalid = json!({"metadata": {"name": "shop"}, "status": {"problem": "a typo"}});
+    cluster.put("resources.json", &json!({"items": [invalid]}));
+    let verdict = String::from_utf8(explain(&["-o", "json"]).stdout).unwrap();
+    assert!(
+        verdict.contains("ClusterSPIFFEID shop (a typo)"),
+        "{verdict}"
+    );
     let unknown = explain(&["--container", "db"]);
     assert_eq!(code(&unknown), 3);
     assert!(
