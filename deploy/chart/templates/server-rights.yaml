@@ -64,7 +64,7 @@ rules:
     resources: [clusterspiffeids, clusterstaticentries, clusterfederatedtrustdomains]
     verbs: [list, watch]
   - apiGroups: [spire.spiffe.io]
-    resources: [clusterspiffeids/status, clusterstaticentries/status]
+    resources: [clusterspiffeids/status, clusterstaticentries/status, clusterfederatedtrustdomains/status]
     verbs: [patch]
   - apiGroups: [""]
     resources: [namespaces, nodes, pods]

@@ -215,7 +215,7 @@ for server in 1 2 3; do start_server "$server"; done
 eventually voters 3
 pod east late 'sleep, infinity'
 eventually has east late /clusters/east/ns/default/sa/default
-names_west() { [[ $(mintmark doctor || true) =~ warning\ +kubernetes[^$'\n']*west ]]; }
+names_west() { [[ $(mintmark doctor || true) =~ warning\ +kubernetes[^$'\n']*cluster\ west ]]; }
 eventually names_west
 mintmark doctor | grep -A2 west || true
 [ "$(west_entries)" = "$before" ]

@@ -42,6 +42,21 @@ kubectl -n default label pod client app=client
 has_both() { [[ $(fetch) = *spiffe://example.org/fixed* && $(fetch) = *spiffe://example.org/pods/client* ]]; }
 answers has_both
 [[ $(ask entry list -o json) = *'"client.default.cluster.local"'* ]]
+
+# The API server rejects what the schemas can express, and the status explains the rest.
+edit_spec() { kubectl patch "$1" --type merge -p "{\"spec\": {$2}}"; }
+is_invalid() { [[ $(edit_spec "$@" 2>&1) = *" is invalid"* ]]; }
+is_invalid clusterspiffeid/named '"spiffeIDTemplate": "spiffe://{{ .TrustDomain }/{{ .PodMeta.Name }}"'
+is_invalid clusterspiffeid/named '"ttl": "60"'
+is_invalid clusterspiffeid/named '"requirePostQuantum": true'
+is_invalid clusterspiffeid/named '"podSelector": {"matchExpressions": [{"key": "app", "operator": "exists"}]}'
+is_invalid clusterstaticentry/fixed '"spiffeID": "example.org/fixed"'
+is_invalid clusterstaticentry/fixed '"selectors": []'
+edit_spec clusterspiffeid/named '"dnsNameTemplates": ["{{ .PodMeta.Labels.missing }}"]'
+has_problem() { kubectl get clusterspiffeid named | grep 'pod default/client: dnsNameTemplates'; }
+answers has_problem
+has_both
+
 kubectl delete clusterspiffeid/named clusterstaticentry/fixed
 kubectl delete clusterspiffeid backend-workloads
 has_no_id() { ! has_id; }
