@@ -147,3 +147,37 @@ fn an_old_agent_serves_its_cache_while_refused_and_returns_after_the_undo() {
     run(&cluster, UNDO);
     wait_for_agent(&cluster, &old, false);
 }
+
+#[test]
+fn a_restore_keeps_the_requirement_and_migrated_agents_return() {
+    for before in ["full", "off"] {
+        let (mut cluster, agent) = start(before, "20s");
+        wait_for_agent(&cluster, &agent, before == "full");
+        let at = cluster.directory().display().to_string();
+        let key = run(&cluster, &format!("backup keygen {at}/key"));
+        let recipient = key["recipient"].as_str().unwrap();
+        run(
+            &cluster,
+            &format!("backup create {at}/backup --recipient {recipient}"),
+        );
+        run(&cluster, "cluster settings --pq full");
+        run(&cluster, REQUIRE);
+        let log = mintmark(cluster.directory(), &words("audit tail --from 0"));
+        std::fs::write(format!("{at}/copy.jsonl"), log.stdout).unwrap();
+
+        cluster.kill("server-1");
+        cluster.delete_data("server-1");
+        run(
+            &cluster,
+            &format!(
+                "backup restore {at}/backup --key-file {at}/key --audit {at}/copy.jsonl --config {at}/config/server-1.toml"
+            ),
+        );
+        cluster.start("server-1");
+        assert_eq!(
+            run(&cluster, "cluster settings")["require_post_quantum"],
+            true
+        );
+        wait_for_agent(&cluster, &agent, true);
+    }
+}
