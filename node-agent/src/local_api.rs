@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
 
 use futures_util::Stream;
+use mintmark_identity::entry::KeyType;
 use mintmark_identity::{clock::Timestamp, entropy::draw_u64, entry::EntryId, selector::Selectors};
 use mintmark_runtime::{
     Host, backoff::random_fraction, caller_log::CallerLogLimiter, drain::DrainWatch,
@@ -244,7 +245,16 @@ impl LocalApiState {
     pub fn missing_svid_status(&self, identities: &[WorkloadIdentity]) -> Status {
         let mut missing = identities.iter().filter(|one| one.svid.is_none());
         let failure = missing.find_map(|one| self.cache.last_failed_attempt(&one.entry.entry.id));
-        let problem = failure.map_or_else(|| IssueError::no_answer().message, |last| last.problem);
+        let awaits_rsa = |one: &WorkloadIdentity| {
+            one.svid.is_none() && one.entry.entry.key_type == KeyType::Rsa2048
+        };
+        let problem = match failure {
+            Some(last) => last.problem,
+            None if identities.iter().any(awaits_rsa) => {
+                "its RSA key is still being generated, or no server responded in time".to_owned()
+            }
+            None => IssueError::no_answer().message,
+        };
         self.explain_clock(grpc_status::svid_not_ready(&problem))
     }
 
