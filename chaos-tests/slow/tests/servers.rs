@@ -37,7 +37,7 @@ fn nginx_takes_new_certificates_without_refusing_a_connection() {
     let _nginx = spawn(&mut command, &directory.join("log"));
     let client = Client::new(&site, &port);
     client.sees_rotations();
-    client.sees_connection_limits("stream");
+    client.sees_connection_limits("download");
     site.delete("web");
     client.sees_a_placeholder();
 }

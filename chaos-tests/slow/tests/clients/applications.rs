@@ -27,5 +27,10 @@ async fn the_java_programs_of_the_guide_talk_to_each_other_and_to_nobody_else() 
     let mut reader = guide.start_following();
     reader.follow(&guide, "Two hints");
     reader.follow(&guide, "Java");
+    reader.run_script(&format!(
+        "mintmark export --once --dir probe --combined --hint orders\n\
+         python3 '{}/tests/servers/connection_limits.py' 127.0.0.1:8443 probe requests 2",
+        env!("CARGO_MANIFEST_DIR")
+    ));
     reader.check_refuses_others(&guide, "Java").await;
 }

@@ -83,13 +83,14 @@ impl Client {
         });
     }
 
-    /// Checks that the server resumes no session, and closes a connection with continuous `requests` or one `stream`.
+    /// Checks that the server resumes no session, and closes a connection with `requests`, a `stream` or a `download`.
     pub fn sees_connection_limits(&self, traffic: &str) {
+        let address = format!("127.0.0.1:{}", self.port);
         wait::wait_until("the server listens", PATIENCE, || {
-            std::net::TcpStream::connect(format!("127.0.0.1:{}", self.port)).ok()
+            std::net::TcpStream::connect(&address).ok()
         });
         let output = Command::new("python3")
-            .args(["-c", include_str!("connection_limits.py"), &self.port])
+            .args(["-c", include_str!("connection_limits.py"), &address])
             .arg(&self.tls)
             .arg(traffic)
             .output()

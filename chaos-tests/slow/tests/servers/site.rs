@@ -115,7 +115,7 @@ pub fn configure_nginx(directory: &Path, tls: &str, port: &str) -> PathBuf {
     let here = directory.display();
     let config = directory.join("nginx.conf");
     let text = format!(
-        "{shutdown}daemon off; pid {here}/pid; error_log {here}/error.log;\nevents {{}}\nhttp {{\naccess_log off;\n\
+        "{shutdown}daemon off; pid {here}/pid; error_log {here}/error.log;\nevents {{}}\nhttp {{\naccess_log off; limit_rate 0$arg_rate;\n\
          client_body_temp_path {here}/a; proxy_temp_path {here}/b; fastcgi_temp_path {here}/c;\n\
          uwsgi_temp_path {here}/d; scgi_temp_path {here}/e;\n{server}\n}}\n"
     );
