@@ -11,6 +11,7 @@ mod entry_ids;
 pub mod go_duration;
 mod object_map;
 mod plan;
+mod replaced_nodes;
 mod resources;
 pub mod settings;
 mod statuses;
@@ -140,6 +141,10 @@ impl EntryReconciler {
             }
             if std::mem::take(&mut has_new_list) {
                 self.check_list(&view, brake);
+            }
+            while let Some(name) = view.dirty_node_names.pop_first() {
+                self.reconcile_node(name, &mut view, &mut outcomes, brake)
+                    .await;
             }
             while !view.dirty_groups.is_empty() {
                 self.reconcile_batch(&mut view, &mut outcomes, brake).await;

@@ -59,11 +59,13 @@ pub struct KubernetesView {
     pub cluster_spiffe_ids: ObjectMap<ClusterSpiffeId>,
     pub static_entries: ObjectMap<ClusterStaticEntry>,
     pub namespaces: ObjectMap<Namespace>,
-    nodes: ObjectMap<PodOrNode>,
+    pub nodes: ObjectMap<PodOrNode>,
     pub pods: ObjectMap<PodOrNode>,
     services: ObjectMap<ServicePods>,
     /// Groups whose entries need to be reconciled.
     pub dirty_groups: BTreeSet<EntryGroup>,
+    /// Nodes whose UID may differ from the one that their agent attested with.
+    pub dirty_node_names: BTreeSet<String>,
 }
 
 impl KubernetesView {
@@ -80,6 +82,7 @@ impl KubernetesView {
             pods: ObjectMap::default(),
             services: ObjectMap::default(),
             dirty_groups: BTreeSet::new(),
+            dirty_node_names: BTreeSet::new(),
         }
     }
 
@@ -136,6 +139,7 @@ impl KubernetesView {
             ViewChange::Nodes(change) => {
                 let changed = self.nodes.update(change, |one| &one.metadata.name);
                 self.mark_pods(|pod| changed.contains_key(&pod.node_name));
+                self.dirty_node_names.extend(changed.into_keys());
             }
             ViewChange::Pods(change) => {
                 let changed = self.pods.update(change, |one| &one.metadata.uid);
@@ -159,14 +163,16 @@ impl KubernetesView {
         }
     }
 
-    fn mark_pods(&mut self, is_concerned: impl Fn(&PodOrNode) -> bool) {
+    pub fn mark_pods(&mut self, is_concerned: impl Fn(&PodOrNode) -> bool) {
         let pods = self.pods.iter().filter(|(_, pod)| is_concerned(pod));
         self.dirty_groups
             .extend(pods.map(|(uid, _)| EntryGroup::Pod(uid.clone())));
     }
 
-    /// Marks all known groups as dirty, as well as those of the stored entries.
+    /// Marks all known nodes and groups as dirty, as well as the groups of the stored entries.
     pub fn mark_all_dirty(&mut self, stored: Vec<EntryGroup>) {
+        self.dirty_node_names
+            .extend(self.nodes.iter().map(|(name, _)| name.clone()));
         self.dirty_groups.extend(stored);
         self.dirty_groups.insert(EntryGroup::Static);
         self.mark_pods(|_| true);
