@@ -98,7 +98,7 @@ enum PluginCommand {
     Explain(ExplainCommand),
     /// Register workloads and manage their entries.
     #[command(subcommand)]
-    Entry(command::entry::EntryCommand),
+    Entry(Box<command::entry::EntryCommand>),
     /// Diagnose faults and insecure settings in the servers and agents.
     Doctor(DoctorArgs),
 }
@@ -137,7 +137,7 @@ pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
             let agent = installation.agent_on(&pod.spec.node_name);
             explain_pod::run(&args, &pod, agent, &options.kubectl, &context(agent)).await
         }
-        PluginCommand::Entry(command) => command::entry::run(command, &context(None)).await,
+        PluginCommand::Entry(command) => command::entry::run(*command, &context(None)).await,
         PluginCommand::Doctor(args) => check(&args, &installation, &context(None)).await,
     };
     let next = if installation.server.is_pending {

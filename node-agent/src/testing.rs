@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc};
 use mintmark_identity::{
     bundle::Bundle,
     clock::Timestamp,
-    entry::{EntryId, KeyType, RegistrationEntry},
+    entry::{EntryId, FixedClaims, FixedSubject, KeyType, RegistrationEntry},
     secret::SecretBytes,
     selector::Selector,
     spiffe_id::SpiffeId,
@@ -57,6 +57,8 @@ pub fn entry(id: &str, path: &str, selectors: &[&str]) -> RegistrationEntry {
         key_type: KeyType::default(),
         require_post_quantum: false,
         owner: String::new(),
+        jwt_claims: FixedClaims::default(),
+        subject: FixedSubject::default(),
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mintmark_identity::bundle::JwtAuthorityError;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryIdError, KeyTypeError};
+use mintmark_identity::entry::{EntryIdError, FixedClaimsError, FixedSubjectError, KeyTypeError};
 use mintmark_identity::federation::{EndpointProfileError, EndpointUrlError};
 use mintmark_identity::random_id::RandomIdError;
 use mintmark_identity::scope::ScopeError;
@@ -86,6 +86,12 @@ pub enum FieldProblem {
     /// An unknown key type.
     #[error(transparent)]
     KeyType(#[from] KeyTypeError),
+    /// Invalid JWT claims.
+    #[error(transparent)]
+    Claims(#[from] FixedClaimsError),
+    /// An invalid X.509 subject.
+    #[error(transparent)]
+    Subject(#[from] FixedSubjectError),
     /// An invalid operator or grant ID.
     #[error(transparent)]
     RandomId(#[from] RandomIdError),

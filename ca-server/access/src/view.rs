@@ -287,7 +287,7 @@ impl<'a> ScopedState<'a> {
         privileges.filter(|privilege| match privilege {
             _ if self.is_unrestricted() => true,
             Privilege::Role(grant) => self.scopes.contains_scope(&grant.scope),
-            Privilege::Mark(entry) => self.shows(entry),
+            Privilege::Mark(entry) | Privilege::Claims(entry) => self.shows(entry),
             Privilege::Secret(secret) => self.scopes.contains_scope(&secret.scope),
             Privilege::Delegation(_) => false,
         })

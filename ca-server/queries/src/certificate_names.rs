@@ -23,6 +23,7 @@ pub fn active_name_rules(state: &State) -> NameRules {
 pub fn check_entry_names(state: &State, entry: &RegistrationEntry) -> Result<(), String> {
     let adds_nothing = |old: &RegistrationEntry| {
         (&old.spiffe_id, old.key_type) == (&entry.spiffe_id, entry.key_type)
+            && (entry.subject.is_empty() || entry.subject == old.subject)
             && entry.dns_names.len() <= old.dns_names.len()
             && entry
                 .dns_names

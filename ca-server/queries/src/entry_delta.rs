@@ -64,7 +64,7 @@ pub struct EntryDelta {
     pub complete: bool,
     /// New and changed entries, ordered by ID.
     pub entries: Vec<AuthorizedEntry>,
-    /// Entries that the agent may have and must drop.
+    /// Entries that the agent may have and must drop, before it adds `entries`.
     pub removed: Vec<EntryId>,
     /// The trust domains that the agent's current entries federate with.
     pub federated_domains: BTreeSet<TrustDomain>,
@@ -207,7 +207,11 @@ fn delta_from(
             delta
                 .former_domains
                 .extend(entry.federates_with.iter().cloned());
-            if after.is_none() {
+            // Agents of release 0.5 do not know subjects, and replace the SVID only if the entry is removed first.
+            if after
+                .as_ref()
+                .is_none_or(|after| after.entry.subject != entry.subject)
+            {
                 delta.removed.push(id.clone());
             }
         }

@@ -35,6 +35,12 @@ impl SearchWords {
             push_lines(text, &ids);
             push_lines(text, &[entry.id.as_str(), &entry.hint]);
             push_lines(text, &entry.dns_names);
+            if entry.has_claims_or_subject() {
+                push_lines(
+                    text,
+                    &[entry.jwt_claims.as_str(), &entry.subject.to_string()],
+                );
+            }
             for selector in &entry.selectors {
                 push_lines(text, &[selector.as_str()]);
             }

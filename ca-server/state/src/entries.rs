@@ -59,6 +59,7 @@ pub struct RegistrationEntries {
     /// Entries marked `admin` or `downstream`.
     admin_or_downstream: BTreeSet<EntryId>,
     marked_by_spiffe_id: SortedMultimap<SpiffeId, EntryId>,
+    with_claims_or_subject: BTreeSet<EntryId>,
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Entries from custom resources, by Kubernetes cluster.
     by_cluster: SortedMultimap<String, EntryId>,
@@ -269,6 +270,12 @@ impl RegistrationEntries {
             .filter_map(|id| self.get(id))
     }
 
+    pub(crate) fn with_claims_or_subject(&self) -> impl Iterator<Item = &RegistrationEntry> {
+        self.with_claims_or_subject
+            .iter()
+            .filter_map(|id| self.get(id))
+    }
+
     /// Returns the entries that federate with the given trust domain.
     pub fn federating_with(
         &self,
@@ -349,6 +356,9 @@ impl RegistrationEntries {
             self.admin_or_downstream.insert(id.clone());
             self.marked_by_spiffe_id.insert(&entry.spiffe_id, id);
         }
+        if entry.has_claims_or_subject() {
+            self.with_claims_or_subject.insert(id.clone());
+        }
         for domain in &entry.federates_with {
             self.by_federated_domain.insert(domain, id);
             let of_parent = self.federation_by_parent.entry(entry.parent_id.clone());
@@ -386,6 +396,7 @@ impl RegistrationEntries {
             self.by_cluster.remove(&cluster.to_owned(), id);
         }
         self.admin_or_downstream.remove(id);
+        self.with_claims_or_subject.remove(id);
         self.marked_by_spiffe_id.remove(&old.spiffe_id, id);
         for domain in &old.federates_with {
             self.by_federated_domain.remove(domain, id);
@@ -544,6 +555,10 @@ impl State {
             .validate(self.require_trust_domain()?)
             .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         self.check_token_exchange_entry(&entry)?;
+        // The resource's author chooses the entry's workloads, and the controller would undo the change.
+        if entry.has_claims_or_subject() && crate::cluster_of_entry(&entry.id).is_some() {
+            return Err(CommandRefusal::resource_entry_with_claims(&entry.id));
+        }
         Ok(entry)
     }
 

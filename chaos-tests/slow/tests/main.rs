@@ -6,6 +6,7 @@ mod advice;
 mod archive;
 mod aws;
 mod browser;
+mod claims;
 mod clients;
 mod endurance;
 mod envoy;

@@ -107,7 +107,7 @@ pub async fn show_entry(
         Ok(seconds @ 1..) => Cell::from(format_duration(Duration::from_secs(seconds))),
         _ => "cluster default".into(),
     };
-    let key_type = EntryDocument::from_wire(&entry).key_type_name().to_owned();
+    let document = EntryDocument::from_wire(&entry);
     let flags = [
         (entry.admin, "admin"),
         (entry.downstream, "downstream"),
@@ -144,7 +144,9 @@ pub async fn show_entry(
             ("Federates with", Cell::list(entry.federates_with)),
             ("Flags", Cell::list(flags.collect())),
             ("Hint", entry.hint.into()),
-            ("Key type", key_type.into()),
+            ("Key type", document.key_type_name().to_owned().into()),
+            ("Subject", document.subject.to_string().into()),
+            ("JWT claims", Cell::list(document.jwt_claims.to_lines())),
             ("X.509-SVID TTL", ttl(entry.x509_svid_ttl)),
             ("JWT-SVID TTL", ttl(entry.jwt_svid_ttl)),
             ("Created", optional_seconds(entry.created_at)),

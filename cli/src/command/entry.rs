@@ -31,7 +31,7 @@ use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::KeyType;
+use mintmark_identity::entry::{FixedClaims, FixedSubject, KeyType};
 use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -87,7 +87,7 @@ Examples:
     List(FilterArgs),
     /// Update an entry. Unspecified fields are left unchanged.
     #[command(after_help = "\
---selector replaces all of the entry's selectors, so repeat it for each selector to keep. --dns-name and
+--selector replaces all of the entry's selectors, so repeat it for each selector to keep. --dns-name, --jwt-claim and
 --federates-with replace their lists too, and an empty value clears them.
 
 If a file specifies a `revision` and the entry has changed since, the update fails (exit code 6).
@@ -97,6 +97,7 @@ Examples:
   mintmark entry update 6f1c… --admin=false
   mintmark entry update 6f1c… --dns-name= --federates-with=
   mintmark entry update 6f1c… --key-type ml-dsa-65 --require-post-quantum
+  mintmark entry update 6f1c… --jwt-claim team=payments --subject O=Example,OU=Payments
   mintmark entry update --file entries.yaml")]
     Update(UpdateArgs),
     /// Create or update entries to match files. Entries that already match are left unchanged.
@@ -165,6 +166,14 @@ pub struct FieldArgs {
     /// DNS name to include in the X.509-SVID. Can be repeated up to 64 times.
     #[arg(long = "dns-name", value_name = "NAME")]
     dns_names: Vec<String>,
+    /// Organisation and unit of the X.509-SVID, such as O=Example,OU=Payments. An empty value restores the default.
+    /// Requires the admin role.
+    #[arg(long, value_name = "NAME")]
+    subject: Option<FixedSubject>,
+    /// String claim to include in JWT-SVIDs. Can be repeated. For other JSON values, use `jwt_claims` in a file.
+    /// Requires the admin role.
+    #[arg(long = "jwt-claim", value_name = "NAME=VALUE")]
+    jwt_claims: Vec<String>,
     /// Label that lets a workload distinguish between its SVIDs.
     #[arg(long)]
     hint: Option<String>,
@@ -310,7 +319,7 @@ async fn update(
             if mask == types::EntryMask::default() {
                 print_note("nothing to change: specify a field, such as --x509-svid-ttl 5m");
             }
-            args.fields.change(&mut entry, context.now());
+            args.fields.change(&mut entry, context.now())?;
             (vec![entry], mask)
         }
         (None, None) => (Vec::new(), FULL_ENTRY_MASK),
@@ -498,7 +507,7 @@ impl FieldArgs {
             id: id.unwrap_or_default(),
             ..EntryDocument::default()
         };
-        self.change(&mut entry, now);
+        self.change(&mut entry, now)?;
         Ok(entry)
     }
 
@@ -513,6 +522,8 @@ impl FieldArgs {
             federates_with: !self.federates_with.is_empty(),
             dns_names: !self.dns_names.is_empty(),
             hint: self.hint.is_some(),
+            subject: self.subject.is_some(),
+            jwt_claims: !self.jwt_claims.is_empty(),
             expires_at: self.expires_at.is_some(),
             admin: self.admin.is_some(),
             downstream: self.downstream.is_some(),
@@ -523,7 +534,7 @@ impl FieldArgs {
         }
     }
 
-    fn change(self, entry: &mut EntryDocument, now: Timestamp) {
+    fn change(self, entry: &mut EntryDocument, now: Timestamp) -> Result<(), Failure> {
         if let Some(id) = self.spiffe_id {
             entry.spiffe_id = id;
         }
@@ -549,6 +560,12 @@ impl FieldArgs {
         if !self.dns_names.is_empty() {
             entry.dns_names = list_or_none(self.dns_names);
         }
+        if let Some(subject) = self.subject {
+            entry.subject = subject;
+        }
+        if !self.jwt_claims.is_empty() {
+            entry.jwt_claims = parse_claims(&list_or_none(self.jwt_claims))?;
+        }
         if let Some(hint) = self.hint {
             entry.hint = hint;
         }
@@ -564,7 +581,24 @@ impl FieldArgs {
         entry.admin = self.admin.unwrap_or(entry.admin);
         entry.downstream = self.downstream.unwrap_or(entry.downstream);
         entry.store_svid = self.store_svid.unwrap_or(entry.store_svid);
+        Ok(())
     }
+}
+
+fn parse_claims(flags: &[String]) -> Result<FixedClaims, Failure> {
+    let invalid = |reason: String| {
+        Failure::new("MM-3213", Exit::Usage, "invalid --jwt-claim")
+            .with_reason(reason)
+            .with_next_step("correct the claim, as in `--jwt-claim team=payments`")
+    };
+    let mut pairs = Vec::new();
+    for flag in flags {
+        // An empty value is probably an unset variable, or an attempt to remove one claim.
+        let pair = flag.split_once('=').filter(|(_, value)| !value.is_empty());
+        let (name, value) = pair.ok_or_else(|| invalid(format!("{flag:?} is not NAME=VALUE")))?;
+        pairs.push((name.to_owned(), value.into()));
+    }
+    FixedClaims::new(pairs).map_err(|error| invalid(error.to_string()))
 }
 
 /// A lone empty value clears a list. Among other values it is probably an unset variable, so validation rejects it.
@@ -637,6 +671,16 @@ mod tests {
         assert_eq!(end("2027-01-01"), Ok(1_798_761_600));
         assert_eq!(end("0"), Ok(0));
         assert!(end("soon").unwrap_err().contains("8h"));
+    }
+
+    #[test]
+    fn a_claim_from_a_flag_is_a_string() {
+        let claims = parse_claims(&["b=1".into(), "a=x=y".into()]).unwrap();
+        assert_eq!(claims.as_str(), r#"{"a":"x=y","b":"1"}"#);
+        for flag in ["", "b", "b=", "sub=x", "a=2"] {
+            let refused = parse_claims(&["a=1".into(), flag.into()]).unwrap_err();
+            assert_eq!(refused.code(), "MM-3213");
+        }
     }
 
     #[test]

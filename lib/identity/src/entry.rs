@@ -4,6 +4,8 @@
 //! that passes [`RegistrationEntry::validate`] refers only to its own trust domain, and does not assign an identity
 //! that is reserved for servers and agents.
 
+mod fixed_claims;
+mod fixed_subject;
 mod key_type;
 
 use std::collections::BTreeSet;
@@ -13,10 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::Timestamp;
-use crate::selector::{Selector, Selectors};
+use crate::selector::{AGENT_ID_SELECTOR, Selector, Selectors};
 use crate::spiffe_id::SpiffeId;
 use crate::trust_domain::TrustDomain;
 
+pub use fixed_claims::{FIXED_CLAIMS_BYTES_MAX, FixedClaims, FixedClaimsError};
+pub use fixed_subject::{FixedSubject, FixedSubjectError};
 pub use key_type::{KeyType, KeyTypeError};
 
 /// Maximum length of an entry ID in bytes.
@@ -137,6 +141,10 @@ pub struct RegistrationEntry {
     /// The `owner` of the configuration files that manage it, the UID of a Kubernetes resource that took it over, or
     /// empty. It has no effect on authorization.
     pub owner: String,
+    /// Additional claims of its JWT-SVIDs.
+    pub jwt_claims: FixedClaims,
+    /// The organisation and unit of its X.509-SVIDs.
+    pub subject: FixedSubject,
 }
 
 /// An error validating an entry.
@@ -231,6 +239,11 @@ pub enum EntryError {
         "a node alias has no SVID, so it cannot have a key type; set it on the entries under the alias"
     )]
     AliasWithKeyType,
+    /// A node alias has claims or a subject, which its children would not inherit.
+    #[error(
+        "a node alias has no SVID, so it cannot have JWT claims or a subject; set them on the entries under the alias"
+    )]
+    AliasWithClaimsOrSubject,
     /// The owner's name is malformed.
     #[error(
         "an owner has at most 255 letters, digits, dots, hyphens and underscores, and starts with a letter or digit"
@@ -268,6 +281,12 @@ impl RegistrationEntry {
         }
         if !self.owner.is_empty() {
             validate_owner(&self.owner)?;
+        }
+        let names_node = |one: &Selector| one.kind() == AGENT_ID_SELECTOR;
+        if self.has_claims_or_subject()
+            && (self.parent_id.is_server() || self.selectors.iter().any(names_node))
+        {
+            return Err(EntryError::AliasWithClaimsOrSubject);
         }
         self.validate_key_type()
     }
@@ -343,6 +362,12 @@ impl RegistrationEntry {
         }
     }
 
+    /// Returns true if its SVIDs have fixed claims or a subject, by which relying parties may grant access.
+    #[must_use]
+    pub const fn has_claims_or_subject(&self) -> bool {
+        !self.jwt_claims.is_empty() || !self.subject.is_empty()
+    }
+
     /// Whether the entry has not expired at `now`.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
@@ -363,6 +388,24 @@ impl RegistrationEntry {
             .cloned()
             .collect()
     }
+}
+
+/// Checks that approvers, policies and auditors see the same text as relying parties. The ranges are explicit, because
+/// Unicode's set of formatting characters changes with the compiler.
+fn check_visible_text(text: &str) -> Result<(), &'static str> {
+    let is_invisible = |c: char| {
+        c.is_control()
+            || matches!(u32::from(c), 0xad | 0x61c | 0xfeff)
+            || matches!(u32::from(c), 0x200b..=0x200f | 0x2028..=0x202e | 0x2060..=0x206f)
+    };
+    if text.contains(is_invisible) {
+        return Err("contains a control character or an invisible character");
+    }
+    // The audit log would redact the token.
+    if text.contains("/join_token/") {
+        return Err("contains the path of a join token; use the node's alias");
+    }
+    Ok(())
 }
 
 fn validate_ttl(field_name: &'static str, ttl: Option<Duration>) -> Result<(), EntryError> {
@@ -429,6 +472,8 @@ mod tests {
             key_type: KeyType::default(),
             require_post_quantum: false,
             owner: String::new(),
+            jwt_claims: FixedClaims::default(),
+            subject: FixedSubject::default(),
         }
     }
 

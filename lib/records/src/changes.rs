@@ -24,7 +24,7 @@ pub const LEADS_TO_TRUNCATED: &str = "leads_to_truncated";
 /// The field that lists the secrets that the change makes readable.
 pub const SECRETS: &str = "secrets";
 
-/// The field that lists the roles, marks and delegations that the change makes available.
+/// The field that lists the roles, marks, delegations, claims and subjects that the change makes available.
 pub const PRIVILEGES: &str = "privileges";
 
 /// The field that lists the entries, credentials and future nodes through which the change can be used. A request's last

@@ -42,7 +42,7 @@ impl BrokerPermission {
         let has_rights =
             entry.admin || entry.downstream || privileged_ids.contains(&entry.spiffe_id);
         let is_in = |scope: &Scope| scope.contains_id(&entry.spiffe_id);
-        !has_rights && self.workload_scopes.iter().any(is_in)
+        !has_rights && !entry.has_claims_or_subject() && self.workload_scopes.iter().any(is_in)
     }
 
     /// Checks that the broker may use this kind of reference.

@@ -115,6 +115,8 @@ struct SvidRecord {
     anchor_id: String,
     #[prost(string, tag = "15")]
     key_type: String,
+    #[prost(string, tag = "16")]
+    subject: String,
 }
 
 impl std::fmt::Debug for SvidRecord {
@@ -158,6 +160,9 @@ struct StateMetadataRecord {
     /// False in files written by release 0.4, which discards the entries' key types and the ML-DSA roots.
     #[prost(bool, tag = "20")]
     has_key_types: bool,
+    /// False in files written by release 0.5, which discards the entries' claims and subjects.
+    #[prost(bool, tag = "21")]
+    has_claims: bool,
     #[prost(string, optional, tag = "130")]
     jwt_issuer: Option<String>,
 }
@@ -346,6 +351,7 @@ impl SvidRecord {
             dns_names: svid.issued_for.dns_names.clone(),
             x509_svid_ttl_seconds: seconds(svid.issued_for.x509_svid_ttl),
             key_type: svid.issued_for.key_type.as_field().to_owned(),
+            subject: svid.issued_for.subject.to_string(),
             chain: svid.chain.clone(),
             key: svid.key.expose().to_vec(),
             serial: svid.serial.clone(),
@@ -379,6 +385,7 @@ impl SvidRecord {
                 dns_names: self.dns_names,
                 key_type: KeyType::from_field(&self.key_type)
                     .map_err(|_| RecordError("key type"))?,
+                subject: self.subject.parse().map_err(|_| RecordError("subject"))?,
                 x509_svid_ttl: duration(self.x509_svid_ttl_seconds),
             },
             chain: self.chain,
@@ -418,6 +425,7 @@ impl StateMetadataRecord {
             trust_domain_key_pin: state.defaults.trust_domain_key_pin.clone(),
             are_entries_classified: !state.has_unclassified_entries,
             has_key_types: true,
+            has_claims: true,
             jwt_issuer: state.defaults.jwt_issuer.clone(),
             taint_spreads: state
                 .taint_spreads
@@ -436,7 +444,8 @@ impl StateMetadataRecord {
         state.last_update_at = known.then(|| Timestamp::from_unix_millis(self.last_update_ms));
         state.history_fingerprint = self.history_fingerprint;
         state.bundle_sequence = self.bundle_sequence;
-        state.has_unclassified_entries = !self.are_entries_classified || !self.has_key_types;
+        state.has_unclassified_entries =
+            !self.are_entries_classified || !self.has_key_types || !self.has_claims;
         let tainted_authorities = self.tainted_authorities.into_iter();
         state.tainted_authorities = Arc::new(
             tainted_authorities
@@ -490,6 +499,26 @@ mod tests {
         );
         frames[1].post_quantum_svids.clear();
         assert!(replay(&frames).svids.is_empty());
+    }
+
+    #[test]
+    fn subjects_survive_a_restart_and_a_file_from_release_0_5_requires_a_full_update() {
+        let mut app = entry("app", "/app", &["unix:uid:1"]);
+        app.subject = "O=Example".parse().unwrap();
+        let mut before = state(vec![app.clone()]);
+        put_svid(&mut before, cached_svid(&app, 100, 500, 900));
+        before.has_unclassified_entries = false;
+        let mut frames = Vec::from_iter(CacheFrame::snapshot(&replay(&[]), &before));
+        let after = replay(&frames);
+        assert_eq!(
+            after.svids.get(&app.id).unwrap().issued_for.subject,
+            app.subject
+        );
+        assert!(!after.has_unclassified_entries);
+        for general in frames.iter_mut().filter_map(|frame| frame.general.as_mut()) {
+            general.has_claims = false;
+        }
+        assert!(replay(&frames).has_unclassified_entries);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use mintmark_identity::{
     bundle::{Bundle, BundleCertificate, BundleSet, JwtAuthority},
     clock::Timestamp,
     cluster_trust::ClusterAuthorities,
-    entry::{EntryId, KeyType, RegistrationEntry},
+    entry::{EntryId, FixedSubject, KeyType, RegistrationEntry},
     secret::SecretBytes,
     selector::Selectors,
     spiffe_id::SpiffeId,
@@ -57,6 +57,7 @@ pub struct CertificateInputs {
     /// The TTL that the entry requests.
     pub x509_svid_ttl: Option<Duration>,
     pub key_type: KeyType,
+    pub subject: FixedSubject,
 }
 
 impl CertificateInputs {
@@ -67,6 +68,7 @@ impl CertificateInputs {
             dns_names: entry.dns_names.clone(),
             x509_svid_ttl: entry.x509_svid_ttl,
             key_type: entry.key_type,
+            subject: entry.subject.clone(),
         }
     }
 }
@@ -541,8 +543,10 @@ impl AgentState {
 
     fn change_entries(&mut self, update: &mut ServerUpdate, now: Timestamp) {
         let mut gone = std::mem::take(&mut update.removed_entries);
+        let named: BTreeSet<&EntryId> = update.entries.iter().map(|entry| &entry.id).collect();
+        // For older agents, servers remove and add an entry whose subject changed. Renewing its SVID avoids the gap.
+        gone.retain(|id| !named.contains(id));
         if update.complete {
-            let named: BTreeSet<&EntryId> = update.entries.iter().map(|entry| &entry.id).collect();
             // Unchanged entries keep their arrival time, and therefore their SVIDs.
             let held = self.entries.iter().map(|held| &held.entry.id);
             gone.extend(held.filter(|id| !named.contains(id)).cloned());
@@ -568,7 +572,18 @@ impl AgentState {
     ) {
         let id = entry.id.clone();
         let svid = self.svids.get(&id);
-        if svid.is_some_and(|svid| svid.issued_for.spiffe_id != entry.spiffe_id) {
+        // A withdrawn subject must not reach workloads that never had it.
+        let is_moved = || {
+            self.entries
+                .get(&id)
+                .is_some_and(|held| held.entry.selectors != entry.selectors)
+        };
+        let is_withdrawn =
+            |subject: &FixedSubject| !subject.is_empty() && *subject != entry.subject;
+        if svid.is_some_and(|svid| {
+            svid.issued_for.spiffe_id != entry.spiffe_id
+                || is_withdrawn(&svid.issued_for.subject) && is_moved()
+        }) {
             self.drop_svid(&id);
         }
         let is_new = self.entries.put(entry, arrived_at, self.next_arrival);

@@ -139,3 +139,22 @@ fn a_large_snapshot_is_split_into_frames_and_keeps_sharing_and_use() {
     assert!(held.is_shared && read.position.is_some());
     assert_eq!(held.in_use_until, Some(at_second(4_000)));
 }
+
+#[test]
+fn an_svid_with_a_former_subject_stays_until_its_renewal_unless_the_entry_moves() {
+    let old = RegistrationEntry {
+        subject: "O=Example".parse().unwrap(),
+        ..pod(1)
+    };
+    let mut state = state(vec![old.clone()]);
+    put_svid(&mut state, cached_svid(&old, 100, 200, 300));
+    let cache = AgentCache::new(state);
+    apply(&cache, vec![pod(1)], vec![old.id.clone()]);
+    assert!(cache.current().svids.get(&old.id).is_some());
+    let moved = RegistrationEntry {
+        selectors: pod(2).selectors,
+        ..pod(1)
+    };
+    apply(&cache, vec![moved], Vec::new());
+    assert!(cache.current().svids.get(&old.id).is_none());
+}

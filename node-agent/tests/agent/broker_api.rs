@@ -148,10 +148,12 @@ async fn bra_26_n2_a_broker_gets_no_identity_outside_its_paths_and_none_with_rig
     admin.admin = true;
     let mut downstream = second(&one, "downstream", "");
     downstream.downstream = true;
-    for entry in [outside, admin, downstream] {
+    let mut named = second(&one, "named", "");
+    named.subject = "O=Example".parse().unwrap();
+    for entry in [outside, admin, downstream, named] {
         bed.world.put_entry(entry);
     }
-    wait_state(&agent, |state| state.entries.len() == 5).await;
+    wait_state(&agent, |state| state.entries.len() == 6).await;
     let (mut client, reference) = (client(&bed).await, process(workload.id()));
     let mut svids = x509(&mut client, reference.clone()).await.unwrap();
     assert_eq!(ids(&next(&mut svids).await.unwrap()), ["/apps/one"]);

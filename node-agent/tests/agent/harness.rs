@@ -11,7 +11,7 @@ use std::{
 
 use mintmark_identity::{
     clock::{Clock, SystemClock, Timestamp},
-    entry::{EntryId, KeyType, RegistrationEntry},
+    entry::{EntryId, FixedClaims, FixedSubject, KeyType, RegistrationEntry},
     selector::Selector,
     spiffe_id::SpiffeId,
 };
@@ -289,6 +289,8 @@ pub fn entry_for(id: &str, path: &str, selectors: &[&str]) -> RegistrationEntry 
         key_type: KeyType::default(),
         require_post_quantum: false,
         owner: String::new(),
+        jwt_claims: FixedClaims::default(),
+        subject: FixedSubject::default(),
     }
 }
 

@@ -7,7 +7,7 @@
 mod spire;
 mod state;
 
-use mintmark_identity::entry::KeyType;
+use mintmark_identity::entry::{FixedClaims, FixedSubject, KeyType};
 
 use crate::convert::ConvertError;
 
@@ -18,4 +18,16 @@ pub use spire::{
 
 fn parse_key_type(field: &str) -> Result<KeyType, ConvertError> {
     KeyType::from_field(field).map_err(|error| ConvertError::new("key_type", error))
+}
+
+fn parse_jwt_claims(field: &str) -> Result<FixedClaims, ConvertError> {
+    field
+        .parse::<FixedClaims>()
+        .map_err(|error| ConvertError::new("jwt_claims", error))
+}
+
+fn parse_subject(field: &str) -> Result<FixedSubject, ConvertError> {
+    field
+        .parse::<FixedSubject>()
+        .map_err(|error| ConvertError::new("subject", error))
 }

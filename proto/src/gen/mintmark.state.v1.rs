@@ -193,6 +193,12 @@ pub struct Entry {
     /// the `owner` of the files that manage the entry. Format 8
     #[prost(string, tag = "20")]
     pub owner: ::prost::alloc::string::String,
+    /// a compact JSON object with sorted names, or empty. Format 9
+    #[prost(string, tag = "21")]
+    pub jwt_claims: ::prost::alloc::string::String,
+    /// such as "O=Example,OU=Payments", or empty. Format 9
+    #[prost(string, tag = "22")]
+    pub subject: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AttestedNode {

@@ -174,6 +174,14 @@ pub struct Entry {
     /// not masked: an update changes it unless it is empty. Ignored before format 8
     #[prost(string, tag = "1003")]
     pub owner: ::prost::alloc::string::String,
+    /// An update without a mask changes the next two only if they are present. An empty string clears them.
+    ///
+    /// a JSON object
+    #[prost(string, optional, tag = "1004")]
+    pub jwt_claims: ::core::option::Option<::prost::alloc::string::String>,
+    /// such as "O=Example,OU=Payments"
+    #[prost(string, optional, tag = "1005")]
+    pub subject: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `Entry`.
 pub mod entry {
@@ -223,6 +231,10 @@ pub struct EntryMask {
     pub key_type: bool,
     #[prost(bool, tag = "1002")]
     pub require_post_quantum: bool,
+    #[prost(bool, tag = "1004")]
+    pub jwt_claims: bool,
+    #[prost(bool, tag = "1005")]
+    pub subject: bool,
 }
 /// An attested node.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, KeyType, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, FixedClaims, FixedSubject, KeyType, RegistrationEntry};
 use mintmark_identity::selector::{Selector, SelectorError, Selectors};
 use mintmark_identity::spiffe_id::{SpiffeId, SpiffeIdError};
 use mintmark_identity::trust_domain::TrustDomain;
@@ -63,7 +63,7 @@ prop_compose! {
         (flags, key_type) in (any::<[bool; 6]>(), prop::sample::select(KeyType::ALL.to_vec())),
         expires_at in prop::option::of((1..=i64::MAX / 1000).prop_map(Timestamp::from_unix_secs)),
         dns_names in prop::collection::vec("[a-z]{1,8}\\.test", 0..3),
-        hint in "[a-z]{0,8}",
+        (hint, jwt_claims, subject) in ("[a-z]{0,8}", r#"(\{"[a-z]":[0-9]\})?"#, "(OU?=[a-z]{1,8})?"),
         created_at in seconds(),
     ) -> RegistrationEntry {
         let [admin, downstream, store_svid, no_prefetch, jti, require_post_quantum] = flags;
@@ -76,6 +76,8 @@ prop_compose! {
             jwt_svid_include_jti: jti,
             key_type, require_post_quantum,
             owner: String::new(),
+            jwt_claims: jwt_claims.parse().unwrap(),
+            subject: subject.parse().unwrap(),
         }
     }
 }
@@ -111,8 +113,13 @@ proptest! {
 
     #[test]
     fn an_update_without_a_mask_takes_all_that_a_caller_may_set(a in entry(), b in entry()) {
-        // An absent key type leaves the current one unchanged.
-        let update = types::Entry { key_type: b.key_type.to_string(), ..entry_to_spire(&b, None) };
+        // An absent extension leaves the current value unchanged.
+        let update = types::Entry {
+            key_type: b.key_type.to_string(),
+            jwt_claims: Some(b.jwt_claims.as_str().to_owned()),
+            subject: Some(b.subject.to_string()),
+            ..entry_to_spire(&b, None)
+        };
         let updated = apply_entry_update(&a, &update, None).unwrap();
         let expected = RegistrationEntry {
             id: a.id, revision: a.revision, created_at: a.created_at, ..b
@@ -193,6 +200,8 @@ fn full_entry() -> RegistrationEntry {
         key_type: KeyType::MlDsa65,
         require_post_quantum: true,
         owner: String::new(),
+        jwt_claims: FixedClaims::default(),
+        subject: FixedSubject::default(),
     }
 }
 
@@ -455,6 +464,26 @@ fn an_input_mask_changes_exactly_what_it_names() {
         }
         assert_eq!(entry_to_spire(&updated, None), expected, "{name}");
     }
+}
+
+#[test]
+fn a_client_that_does_not_know_claims_and_subjects_preserves_them() {
+    let current = RegistrationEntry {
+        jwt_claims: r#"{"team":"a"}"#.parse().unwrap(),
+        subject: "O=Example".parse().unwrap(),
+        ..full_entry()
+    };
+    let update = entry_to_spire(&full_entry(), None);
+    assert_eq!((&update.jwt_claims, &update.subject), (&None, &None));
+    let older_mask = types::EntryMask {
+        jwt_claims: false,
+        subject: false,
+        ..FULL_ENTRY_MASK
+    };
+    let updated = |mask| apply_entry_update(&current, &update, mask).unwrap();
+    assert_eq!(updated(None), current);
+    assert_eq!(updated(Some(&older_mask)), current);
+    assert_eq!(updated(Some(&FULL_ENTRY_MASK)), full_entry());
 }
 
 #[test]

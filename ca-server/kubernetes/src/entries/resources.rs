@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, KeyType, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, FixedClaims, FixedSubject, KeyType, RegistrationEntry};
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -349,6 +349,8 @@ impl EntryProperties {
             key_type: self.key_type,
             require_post_quantum: self.require_post_quantum,
             owner: String::new(),
+            jwt_claims: FixedClaims::default(),
+            subject: FixedSubject::default(),
         }
     }
 }

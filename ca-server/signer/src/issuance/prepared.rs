@@ -9,7 +9,7 @@ use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::jose::JwsAlgorithm;
 use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::svid::jwt::{JwtClaims, JwtSigningInput, jwt_signing_input};
+use mintmark_identity::svid::jwt::{JwtClaims, JwtSigningInput, jwt_signing_input_with};
 use mintmark_identity::svid::x509::csr::AllowedKeyType;
 use mintmark_identity::svid::x509::{
     CaCertificate, LeafRequest, LeafSubject, PreparedTbs, Serial, VerifiedCsr, prepare_leaf,
@@ -89,7 +89,7 @@ impl PreparedX509 {
             serial,
             validity,
             dns_names: resolved.dns_names.clone(),
-            subject: LeafSubject::for_dns_names(&resolved.dns_names),
+            subject: LeafSubject::for_entry(&resolved.x509_subject, &resolved.dns_names),
         };
         let tbs = prepare_leaf(&request, authority).map_err(IssueError::Profile)?;
         let intent = Intent {
@@ -159,9 +159,13 @@ impl PreparedJwt {
             issued_at: claims.issued_at.saturating_sub(SVID_BACKDATE),
             ..claims.clone()
         };
-        let signing_input =
-            jwt_signing_input(&backdated, &issuing_authority.authority_id, algorithm)
-                .map_err(IssueError::Claims)?;
+        let signing_input = jwt_signing_input_with(
+            &backdated,
+            &resolved.jwt_claims,
+            &issuing_authority.authority_id,
+            algorithm,
+        )
+        .map_err(IssueError::Claims)?;
         let on_behalf_of = resolved.on_behalf_of.as_ref();
         let intent = Intent {
             kind: intent::Kind::Jwt.into(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mintmark_governance::operator::OperatorId;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, KeyType, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, FixedClaims, FixedSubject, KeyType, RegistrationEntry};
 use mintmark_identity::key_manager::is_ml_dsa_key;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedCsr};
@@ -124,6 +124,8 @@ pub(super) struct ResolvedSubject {
     /// `None` if the subject has no entry.
     pub key_type: Option<KeyType>,
     pub require_post_quantum: bool,
+    pub jwt_claims: FixedClaims,
+    pub x509_subject: FixedSubject,
 }
 
 impl SvidSubject {
@@ -296,6 +298,8 @@ impl ResolvedSubject {
             hint: entry.hint.clone(),
             key_type: Some(entry.key_type),
             require_post_quantum: entry.require_post_quantum,
+            jwt_claims: entry.jwt_claims.clone(),
+            x509_subject: entry.subject.clone(),
             ..Self::new(entry.spiffe_id.clone(), validity, subject)
         }
     }
@@ -364,6 +368,8 @@ impl ResolvedSubject {
         Self {
             validity: self.validity.capped_at(latest.min(end).floor_to_second()),
             on_behalf_of: Some(person.clone()),
+            // Relying parties would attribute the workload's claims to the user.
+            jwt_claims: FixedClaims::default(),
             include_jti: true,
             ..self
         }
@@ -396,6 +402,8 @@ impl ResolvedSubject {
             hint: String::new(),
             key_type: None,
             require_post_quantum: false,
+            jwt_claims: FixedClaims::default(),
+            x509_subject: FixedSubject::default(),
         }
     }
 }
@@ -408,5 +416,28 @@ fn ttl_policy(settings: &Settings) -> TtlPolicy {
         x509_svid: Duration::from_secs(settings.x509_svid_ttl_seconds),
         jwt_svid: Duration::from_secs(settings.jwt_svid_ttl_seconds),
         agent_svid: Duration::from_secs(settings.agent_svid_ttl_seconds),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use mintmark_state::testing::{TestCluster, entry, operator_path, test_spiffe_id};
+
+    use super::*;
+
+    #[test]
+    fn a_delegated_token_omits_the_claims_of_the_workload() {
+        let cluster = TestCluster::with_authorities();
+        let mut web =
+            RegistrationEntry::try_from(&entry("web", "/node", "/web", &["unix:uid:1"])).unwrap();
+        web.jwt_claims = r#"{"team":"a"}"#.parse().unwrap();
+        let now = cluster.timestamp();
+        let validity = Validity::issued_at(now, Duration::from_secs(300));
+        let own = ResolvedSubject::of_entry(&web, &web.parent_id, validity, now);
+        assert_eq!(own.jwt_claims, web.jwt_claims);
+        let delegated = own.acting_for(&test_spiffe_id(&operator_path(1)), &cluster.state, now);
+        assert!(delegated.jwt_claims.is_empty());
     }
 }

@@ -499,6 +499,17 @@ refusals! {
         "{agent} is banned, and evicting it would lift the ban; ask an admin to do that, or leave it banned";
     496 Conflict banned_on_other_instance(agent)
         "{agent} is already banned on another instance, and stays banned there; ban this instance's agent when it attests";
+    // Fixed claims and subjects.
+    520 OutOfRole entry_with_claims()
+        "only an admin can create, update or delete entries with JWT claims or a subject, because scopes do not cover them";
+    521 OutOfRole leads_to_claims(id)
+        "{id} leads to an entry with JWT claims or a subject, so only an admin can assign it";
+    522 Invalid resource_entry_with_claims(id)
+        "entry {id} belongs to a Kubernetes resource, so it cannot have JWT claims or a subject; register the workload \
+         with `mintmark entry create` instead";
+    523 OutOfRole source_leads_to_claims(id)
+        "{id} has JWT claims or a subject, or leads to an entry with them; an admin can make this change with \
+         `mintmark entry create` or `update`";
     // Key types.
     470 Conflict no_post_quantum_authority(id)
         "{id} cannot have key type ml-dsa-65 until an ML-DSA authority is active; run `mintmark cluster settings --pq full`, \

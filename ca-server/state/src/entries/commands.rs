@@ -13,7 +13,9 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
-use crate::core::format::{FORMAT_ENTRY_OWNERS, FORMAT_FIRST, FORMAT_POST_QUANTUM};
+use crate::core::format::{
+    FORMAT_ENTRY_CLAIMS, FORMAT_ENTRY_OWNERS, FORMAT_FIRST, FORMAT_POST_QUANTUM,
+};
 use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateEntries {
@@ -109,10 +111,16 @@ fn updated_entries(command: &UpdateEntries) -> impl Iterator<Item = &Entry> {
     command.updates.iter().filter_map(|one| one.entry.as_ref())
 }
 
+pub(crate) fn sets_claims_or_subject(entry: &Entry) -> bool {
+    !entry.jwt_claims.is_empty() || !entry.subject.is_empty()
+}
+
 /// Returns the earliest format that supports all the fields set in these entries.
 pub(crate) fn entries_format<'a>(entries: impl Iterator<Item = &'a Entry>) -> u32 {
     let formats = entries.map(|entry| {
-        if !entry.owner.is_empty() {
+        if sets_claims_or_subject(entry) {
+            FORMAT_ENTRY_CLAIMS
+        } else if !entry.owner.is_empty() {
             FORMAT_ENTRY_OWNERS
         } else if !entry.key_type.is_empty() || entry.require_post_quantum {
             FORMAT_POST_QUANTUM

@@ -68,6 +68,8 @@ pub enum Privilege<'a> {
     Secret(&'a WorkloadSecret),
     /// Tokens issued on this user's behalf.
     Delegation(&'a OperatorId),
+    /// The entry's SVIDs have fixed JWT claims or an X.509 subject.
+    Claims(&'a RegistrationEntry),
 }
 
 impl Privilege<'_> {
@@ -91,7 +93,7 @@ enum Attachment<'a> {
     /// Roles and the `admin` and `downstream` flags apply to every SVID with this ID, regardless of which entry it was
     /// issued for.
     Identity(SpiffeId),
-    /// Secrets and delegations apply to the workloads of one entry.
+    /// Secrets, delegations and claims apply to the workloads of one entry.
     Entry(&'a RegistrationEntry),
 }
 
@@ -277,15 +279,26 @@ impl State {
     }
 
     /// The privileges gained by taking one step.
-    fn privileges_by(&self, step: &Step<'_>) -> Vec<Privilege<'_>> {
+    fn privileges_by<'a>(&'a self, step: &Step<'a>) -> Vec<Privilege<'a>> {
         let shown = spiffe_id_selector(&step.to).into_iter().collect();
         let mut privileges = self.privileges_at(&step.to, &shown);
         if let Some(entry) = step.entry() {
-            privileges.extend(self.secrets.of_entry(&entry.id).map(Privilege::Secret));
-            let people = self.delegators_of(entry).into_iter();
-            privileges.extend(people.map(Privilege::Delegation));
+            privileges.extend(self.privileges_of_entry(entry));
         }
         privileges
+    }
+
+    /// The privileges that other entries with the same SPIFFE ID do not share.
+    fn privileges_of_entry<'a>(&'a self, entry: &'a RegistrationEntry) -> Vec<Privilege<'a>> {
+        let secrets = self.secrets.of_entry(&entry.id).map(Privilege::Secret);
+        let people = self.delegators_of(entry).into_iter();
+        let claims = entry
+            .has_claims_or_subject()
+            .then_some(Privilege::Claims(entry));
+        secrets
+            .chain(people.map(Privilege::Delegation))
+            .chain(claims)
+            .collect()
     }
 
     /// Iterates over every privilege and its position in the graph. Grants that can be held only by users or API keys
@@ -299,7 +312,12 @@ impl State {
         let delegations = self.delegated_entries();
         let delegations =
             delegations.map(move |(id, person)| (Privilege::Delegation(person), at(id)));
-        self.roles_and_marks().chain(secrets).chain(delegations)
+        let claims = self.entries.with_claims_or_subject();
+        let claims = claims.map(|entry| (Privilege::Claims(entry), Some(Attachment::Entry(entry))));
+        self.roles_and_marks()
+            .chain(secrets)
+            .chain(delegations)
+            .chain(claims)
     }
 
     fn roles_and_marks(&self) -> impl Iterator<Item = (Privilege<'_>, Option<Attachment<'_>>)> {

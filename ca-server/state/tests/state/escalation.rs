@@ -130,7 +130,14 @@ fn a_resource_gets_only_identities_without_privileges() {
 #[test]
 fn the_oracle_finds_each_kind_of_loot_and_both_directions_of_the_model_agree() {
     let worlds = Variant::ALL.map(World::new);
-    let kinds = ["delegation", "identity", "power", "role", "secret"];
+    let kinds = [
+        "claims",
+        "delegation",
+        "identity",
+        "power",
+        "role",
+        "secret",
+    ];
     let mut found = BTreeSet::new();
     for (seed, start) in (0..SEEDS).zip(worlds.iter().cycle()) {
         if may_stop_at(seed) && found.len() == kinds.len() {
@@ -154,9 +161,10 @@ fn the_oracle_finds_each_kind_of_loot_and_both_directions_of_the_model_agree() {
 }
 
 fn assert_directions_agree(state: &State, seed: u64) {
-    let kinds: [fn(&Privilege<'_>) -> bool; 4] = [
+    let kinds: [fn(&Privilege<'_>) -> bool; 5] = [
         |one| matches!(one, Privilege::Role(_)),
         |one| matches!(one, Privilege::Mark(_)),
+        |one| matches!(one, Privilege::Claims(_)),
         |one| matches!(one, Privilege::Secret(_)),
         |one| matches!(one, Privilege::Delegation(_)),
     ];

@@ -19,6 +19,7 @@ mod authorities;
 mod bans;
 mod changes;
 mod checkpoints;
+mod claims;
 mod cluster;
 mod cluster_trust;
 mod commands;

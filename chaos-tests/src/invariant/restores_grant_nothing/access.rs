@@ -57,6 +57,12 @@ fn entries(restored: &State, lost: &State, now: Timestamp) -> Result<(), String>
                 && wide.selectors.is_subset(&selectors)
                 && (wide.admin || !entry.admin)
                 && (wide.downstream || !entry.downstream)
+                && (entry.subject.is_empty() || entry.subject == wide.subject)
+                && entry
+                    .jwt_claims
+                    .to_lines()
+                    .iter()
+                    .all(|claim| wide.jwt_claims.to_lines().contains(claim))
                 && entry.federates_with.is_subset(&wide.federates_with)
                 && entry
                     .dns_names

@@ -29,11 +29,20 @@ fn agent_path(is_second: bool) -> &'static str {
     ["/spire/agent/x509pop/a", "/spire/agent/x509pop/b"][usize::from(is_second)]
 }
 
-fn some_entry(bits: u16) -> Entry {
+fn some_entry(bits: u16, format: u32) -> Entry {
     let id = ["a", "b"][usize::from(bit(bits, 0))];
     let selector = ["unix:uid:1", "unix:uid:2"][usize::from(bit(bits, 1))];
     let parent = agent_path(bit(bits, 2) && bit(bits, 3));
+    let optional = |n: u8, values: [&str; 2]| {
+        if format == FORMAT_NEWEST && bit(bits, n) {
+            values[usize::from(bit(bits, n + 1))].to_owned()
+        } else {
+            String::new()
+        }
+    };
     Entry {
+        jwt_claims: optional(7, [r#"{"a":1,"b":1}"#, r#"{"a":1,"b":2}"#]),
+        subject: optional(9, ["O=a", "O=a,OU=b"]),
         admin: bit(bits, 4),
         dns_names: Vec::from_iter(bit(bits, 5).then(|| "a.example.org".to_owned())),
         x509_svid_ttl_seconds: if bit(bits, 6) { 600 } else { 0 },
@@ -70,7 +79,10 @@ fn federation(cluster: &TestCluster, bits: u16) -> Body {
 }
 
 fn command(cluster: &TestCluster, (kind, bits): Choice) -> Body {
-    let (agent, entry) = (agent_path(bit(bits, 0)), some_entry(bits));
+    let (agent, entry) = (
+        agent_path(bit(bits, 0)),
+        some_entry(bits, cluster.state.format_version()),
+    );
     let (agent_id, name) = (spiffe_id_text(agent), "db".to_owned());
     match kind {
         0 => Body::AttestNode(AttestNode {

@@ -90,6 +90,8 @@ impl EntryDocument {
                 sorted(self.federates_with.iter().cloned().collect()),
             ),
             ("dns_names", self.dns_names.join(" ")),
+            ("subject", self.subject.to_string()),
+            ("jwt_claims", self.jwt_claims.as_str().to_owned()),
             ("hint", self.hint.clone()),
             ("expires_at", expires_at.to_string()),
             ("key_type", self.key_type_name().to_owned()),

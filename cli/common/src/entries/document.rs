@@ -14,7 +14,7 @@ use crate::record;
 use crate::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::KeyType;
+use mintmark_identity::entry::{FixedClaims, FixedSubject, KeyType};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::spire::types;
 use serde::{Deserialize, Serialize};
@@ -78,8 +78,8 @@ pub struct EntryDocument {
     /// Whether JWT-SVIDs carry a `jti` claim.
     #[serde(default, deserialize_with = "null_as_default")]
     pub jwt_svid_include_jti: bool,
-    /// Key type of the X.509-SVID, or empty for the default. This field and the next are omitted by default, because
-    /// older releases reject files that contain them.
+    /// Key type of the X.509-SVID, or empty for the default. This field and the next three are omitted by default,
+    /// because older releases reject files that contain them.
     #[serde(
         default,
         skip_serializing_if = "String::is_empty",
@@ -93,6 +93,16 @@ pub struct EntryDocument {
         deserialize_with = "null_as_default"
     )]
     pub require_post_quantum: bool,
+    /// Additional claims of JWT-SVIDs.
+    #[serde(
+        default,
+        alias = "jwt_claim",
+        skip_serializing_if = "FixedClaims::is_empty"
+    )]
+    pub jwt_claims: FixedClaims,
+    /// The organisation and unit of the X.509-SVID.
+    #[serde(default, skip_serializing_if = "FixedSubject::is_empty")]
+    pub subject: FixedSubject,
     /// The owner that the cluster has recorded. Files specify it once, for all of their entries.
     #[serde(skip)]
     pub owner: String,
@@ -159,6 +169,8 @@ impl EntryDocument {
             // A dry run has no mask, and would leave the key type unchanged if this were empty.
             key_type: self.key_type_name().to_owned(),
             require_post_quantum: self.require_post_quantum,
+            jwt_claims: Some(self.jwt_claims.as_str().to_owned()),
+            subject: Some(self.subject.to_string()),
             owner: self.owner.clone(),
             additional_attributes: Some(types::entry::AdditionalAttributes {
                 disable_x509_svid_prefetch: self.disable_x509_svid_prefetch
@@ -208,6 +220,8 @@ impl EntryDocument {
                 .map_or(entry.key_type.as_str(), |known| known.as_field())
                 .to_owned(),
             require_post_quantum: entry.require_post_quantum,
+            jwt_claims: entry.jwt_claims().parse().unwrap_or_default(),
+            subject: entry.subject().parse().unwrap_or_default(),
             owner: entry.owner.clone(),
             additional_attributes: None,
         }
@@ -252,6 +266,8 @@ impl EntryDocument {
             _: self.key_type_name() => wide("KEY TYPE");
             _: expires.map(Timestamp::from_unix_secs) => optional_label("expires");
             _: self.dns_names => optional_label("dns names");
+            _: self.subject => optional_label("subject");
+            _: self.jwt_claims.to_lines() => optional_label("jwt claims");
             _: self.federates_with => optional_label("federates with");
             _: self.hint => optional_label("hint");
             _: self.owner => optional_label("owner");

@@ -6,7 +6,7 @@
 use std::iter::zip;
 
 /// The top-level fields of an entry, excluding the fields in SPIRE's nested object.
-const FIELDS: [&str; 22] = [
+const FIELDS: [&str; 24] = [
     "id",
     "entry_id",
     "spiffe_id",
@@ -24,6 +24,8 @@ const FIELDS: [&str; 22] = [
     "hint",
     "store_svid",
     "key_type",
+    "jwt_claims",
+    "subject",
     "require_post_quantum",
     "expires_at",
     "entry_expiry",
@@ -36,6 +38,8 @@ pub fn find_yaml_mistake(text: &str) -> Option<String> {
     // Indentation of the current entry's fields.
     let mut indent: Option<usize> = None;
     let mut is_list = false;
+    // Claims can have the names of fields, so the lines under `jwt_claims` are skipped.
+    let mut claims_indent: Option<usize> = None;
     for (number, line) in zip(1_usize.., text.lines()) {
         let words = line.trim_start_matches(' ');
         if words.starts_with('\t') {
@@ -50,6 +54,11 @@ pub fn find_yaml_mistake(text: &str) -> Option<String> {
         let Some((name, value)) = field.split_once(':') else {
             continue;
         };
+        let own = line.len().saturating_sub(field.len());
+        if claims_indent.is_some_and(|claims| own > claims) {
+            continue;
+        }
+        claims_indent = (name == "jwt_claims").then_some(own);
         if name == "entry" && value.trim().is_empty() {
             return Some(format!("line {number} has `entry:`; use `entries:`"));
         }
@@ -63,7 +72,6 @@ pub fn find_yaml_mistake(text: &str) -> Option<String> {
         if !value.is_empty() && !value.starts_with([' ', '\r']) {
             return Some(format!("line {number} has no space after `{name}:`"));
         }
-        let own = line.len().saturating_sub(field.len());
         match indent {
             _ if after_dash.is_some() => indent = Some(own),
             None if is_list => {

@@ -25,6 +25,8 @@ impl Serialize for ExportedEntry<'_> {
             "x509_svid_ttl": entry.x509_svid_ttl => omit_empty;
             "jwt_svid_ttl": entry.jwt_svid_ttl => omit_empty;
             "dns_names": entry.dns_names => omit_empty;
+            "subject": entry.subject => omit_empty;
+            "jwt_claims": entry.jwt_claims => omit_empty;
             "hint": entry.hint => omit_empty;
             "federates_with": entry.federates_with => omit_empty;
             "expires_at": entry.expires_at => omit_empty;
@@ -84,6 +86,10 @@ mod tests {
             dns_names: vec!["web.example.org".to_owned()],
             hint: "no".to_owned(),
             admin: true,
+            subject: r"O=Example\, Inc.".parse().unwrap(),
+            jwt_claims: r#"{"a":["no","1","null","",-1,false,[]],"1":{"<<":{}}}"#
+                .parse()
+                .unwrap(),
             jwt_svid_include_jti: true,
             ..EntryDocument::default()
         };

@@ -180,7 +180,7 @@ pub fn collect_results(
         if status.code == 0 {
             let pair = requested_entries.get(index).zip(entry.as_ref());
             if let Some(ignored) =
-                pair.and_then(|(requested, stored)| ignored_key_type(requested, stored))
+                pair.and_then(|(requested, stored)| ignored_fields(requested, stored))
             {
                 record_failure(failure, ignored);
             }
@@ -199,18 +199,25 @@ pub fn collect_results(
     entries
 }
 
-/// Returns an error if an older server, which ignores unknown fields, stored the entry without its key type.
-fn ignored_key_type(requested: &EntryDocument, stored: &types::Entry) -> Option<Failure> {
-    let is_set = !requested.key_type.is_empty() || requested.require_post_quantum;
-    (is_set && stored.key_type.is_empty()).then(|| {
-        let what = format!(
-            "entry {} was stored without its key type and post-quantum requirement",
-            stored.id
-        );
-        Failure::new("MM-3212", Exit::Failure, what)
-            .with_reason("servers before release 0.5 ignore these fields")
-            .with_next_step("upgrade the servers, then set the fields with `mintmark entry update`")
-    })
+/// Returns an error if an older server, which ignores unknown fields, stored the entry without some of them.
+fn ignored_fields(requested: &EntryDocument, stored: &types::Entry) -> Option<Failure> {
+    let has_key_type = !requested.key_type.is_empty() || requested.require_post_quantum;
+    let (fields, release) = if !requested.jwt_claims.is_empty() && stored.jwt_claims.is_none()
+        || !requested.subject.is_empty() && stored.subject.is_none()
+    {
+        ("JWT claims and subject", "0.6")
+    } else if has_key_type && stored.key_type.is_empty() {
+        ("key type and post-quantum requirement", "0.5")
+    } else {
+        return None;
+    };
+    let what = format!("entry {} was stored without its {fields}", stored.id);
+    let failure = Failure::new("MM-3212", Exit::Failure, what)
+        .with_reason(format!(
+            "servers before release {release} ignore these fields"
+        ))
+        .with_next_step("upgrade the servers, then set the fields with `mintmark entry update`");
+    Some(failure)
 }
 
 /// Builds the error for a rejected item. `name` is the entry ID for deletions and the SPIFFE ID otherwise.

@@ -19,11 +19,11 @@ const OBJECT_FIELDS: &str = "\
     demands_authenticators denials \
     denials_sha256 disable_x509_svid_prefetch dns_names dns_suffixes downstream ek_sha256 endpoint_id entry_id \
     entry_ids evicts expires_at federates_with forbids_emergencies grace_seconds hint id identities imported_from \
-    jwt_svid_include_jti jwt_svid_ttl_seconds keep_old key_sha256 key_type keys_sha256 kind kinds label life_seconds \
-    limit_seconds managed_by mode name namespace non_voter not_after not_before overlap_seconds owner owner_claims \
-    page parent_id pin platform policy public_key_sha256 require_post_quantum \
+    jwt_claims jwt_svid_include_jti jwt_svid_ttl_seconds keep_old key_sha256 key_type keys_sha256 kind kinds label \
+    life_seconds limit_seconds managed_by mode name namespace non_voter not_after not_before overlap_seconds owner \
+    owner_claims page parent_id pin platform policy public_key_sha256 require_post_quantum \
     review_by role rotate_every_seconds scope selectors signer_name \
-    spiffe_id spread_seconds store_svid text ttl_seconds until url version who x509_svid_ttl_seconds";
+    spiffe_id spread_seconds store_svid subject text ttl_seconds until url version who x509_svid_ttl_seconds";
 const WEEKDAYS: [&str; 7] = [
     "Monday",
     "Tuesday",

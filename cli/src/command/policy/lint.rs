@@ -408,6 +408,8 @@ impl Linter {
 
     fn field(&mut self, span: &Span, outer: &Known, name: &str) -> Option<Known> {
         let problem = match outer {
+            // Claims can have any name and type.
+            Known::Input(input) if input.path.ends_with("entry.jwt_claims") => return None,
             Known::Input(input) => match input.field(name) {
                 Ok(field) => return Some(Known::Input(field)),
                 Err(problem) => problem,

@@ -191,6 +191,8 @@ level := 2 if new.admin else := 1
 
 deny contains message if {
     count(new.dns_names, n)
+    new.jwt_claims.tags.team[0] == new.subject
+    object.get(new.jwt_claims, "level", 0) == 1
     n > data.mintmark.limits.dns + size({"members": set()})
     not data.mintmark.is_team(new.spiffe_id)
     regex.match(`^[a-z\\d]+$`, new.selectors[_])

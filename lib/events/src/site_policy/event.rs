@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::KeyType;
+use mintmark_identity::entry::{FixedClaims, FixedSubject, KeyType};
 use mintmark_proto::mintmark::audit::v1::{Change, FieldChange, Leaf};
 use serde::{Deserialize, Serialize};
 
@@ -140,6 +140,10 @@ pub struct EventEntry {
     pub key_type: String,
     #[serde(default)]
     pub require_post_quantum: bool,
+    #[serde(default)]
+    pub jwt_claims: FixedClaims,
+    #[serde(default)]
+    pub subject: FixedSubject,
 }
 
 fn default_key_type() -> String {
@@ -164,6 +168,12 @@ impl EventEntry {
             jwt_svid_ttl_seconds: seconds("jwt_svid_ttl_seconds").unwrap_or(0),
             key_type: text("key_type").unwrap_or_else(default_key_type),
             require_post_quantum: text("require_post_quantum").is_some(),
+            jwt_claims: text("jwt_claims")
+                .and_then(|json| json.parse().ok())
+                .unwrap_or_default(),
+            subject: text("subject")
+                .and_then(|name| name.parse().ok())
+                .unwrap_or_default(),
         })
     }
 }

@@ -12,7 +12,8 @@ mod verify;
 
 pub use self::audience::{AUDIENCE_VALUE_BYTES_MAX, AUDIENCE_VALUES_MAX, Audience, AudienceError};
 pub use self::issue::{
-    JwtClaims, JwtIssueError, JwtSigningInput, jwt_signing_input, svid_hash_of_token,
+    JwtClaims, JwtIssueError, JwtSigningInput, jwt_signing_input, jwt_signing_input_with,
+    svid_hash_of_token,
 };
 pub use self::verify::{
     JWT_LEEWAY_MAX, JWT_SVID_BYTES_MAX, JwtSvidError, UnverifiedJwtSvid, VerifiedJwtSvid,

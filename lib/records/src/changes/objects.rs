@@ -33,6 +33,8 @@ pub fn entry_fields(entry: &Entry) -> Fields {
         key_type,
         require_post_quantum,
         owner,
+        jwt_claims,
+        subject,
     } = entry;
     Fields::default()
         .text("spiffe_id", spiffe_id)
@@ -52,6 +54,8 @@ pub fn entry_fields(entry: &Entry) -> Fields {
         .text("key_type", key_type)
         .flag("require_post_quantum", *require_post_quantum)
         .text("owner", owner)
+        .text("jwt_claims", jwt_claims)
+        .text("subject", subject)
 }
 
 /// Lists the fields that the cluster stores for a foreign authority. All other fields are ignored.

@@ -57,6 +57,8 @@ pub fn entry_from_create_request(
         key_type: super::parse_key_type(&wire.key_type)?,
         require_post_quantum: wire.require_post_quantum,
         owner: wire.owner.clone(),
+        jwt_claims: super::parse_jwt_claims(wire.jwt_claims())?,
+        subject: super::parse_subject(wire.subject())?,
     })
 }
 
@@ -98,6 +100,8 @@ pub fn entry_to_spire(entry: &RegistrationEntry, mask: Option<&types::EntryMask>
         key_type: entry.key_type.as_field().to_owned(),
         require_post_quantum: entry.require_post_quantum,
         owner: entry.owner.clone(),
+        jwt_claims: (!entry.jwt_claims.is_empty()).then(|| entry.jwt_claims.as_str().to_owned()),
+        subject: (!entry.subject.is_empty()).then(|| entry.subject.to_string()),
     };
     let Some(mask) = mask else {
         return wire;
@@ -142,6 +146,8 @@ pub fn default_update_mask(update: &types::Entry) -> types::EntryMask {
     types::EntryMask {
         key_type: has_key_type,
         require_post_quantum: has_key_type || update.require_post_quantum,
+        jwt_claims: update.jwt_claims.is_some(),
+        subject: update.subject.is_some(),
         ..FULL_ENTRY_MASK
     }
 }
@@ -166,6 +172,8 @@ pub const FULL_ENTRY_MASK: types::EntryMask = types::EntryMask {
     additional_attributes: true,
     key_type: true,
     require_post_quantum: true,
+    jwt_claims: true,
+    subject: true,
 };
 
 /// Moves the caller-settable fields that `mask` selects.
@@ -179,7 +187,7 @@ fn move_masked(to: &mut types::Entry, from: types::Entry, mask: &types::EntryMas
     }
     move_fields! {
         spiffe_id, parent_id, selectors, x509_svid_ttl, jwt_svid_ttl, federates_with, admin, downstream, expires_at,
-        dns_names, store_svid, hint, additional_attributes, key_type, require_post_quantum
+        dns_names, store_svid, hint, additional_attributes, key_type, require_post_quantum, jwt_claims, subject
     }
 }
 

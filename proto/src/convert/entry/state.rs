@@ -33,6 +33,8 @@ impl From<&RegistrationEntry> for pb::Entry {
             key_type: entry.key_type.as_field().to_owned(),
             require_post_quantum: entry.require_post_quantum,
             owner: entry.owner.clone(),
+            jwt_claims: entry.jwt_claims.as_str().to_owned(),
+            subject: entry.subject.to_string(),
         }
     }
 }
@@ -62,6 +64,8 @@ impl TryFrom<&pb::Entry> for RegistrationEntry {
             key_type: super::parse_key_type(&wire.key_type)?,
             require_post_quantum: wire.require_post_quantum,
             owner: wire.owner.clone(),
+            jwt_claims: super::parse_jwt_claims(&wire.jwt_claims)?,
+            subject: super::parse_subject(&wire.subject)?,
         })
     }
 }

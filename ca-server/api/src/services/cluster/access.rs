@@ -130,6 +130,7 @@ fn describe(privilege: &Privilege<'_>) -> String {
         Privilege::Role(grant) => format!("role {} in {}", grant.role, grant.scope),
         Privilege::Mark(entry) if entry.admin => format!("admin entry {}", entry.id),
         Privilege::Mark(entry) => format!("downstream entry {}", entry.id),
+        Privilege::Claims(entry) => format!("claims or subject of entry {}", entry.id),
         Privilege::Secret(secret) => format!("secret {}", secret.name),
         Privilege::Delegation(operator) => format!("delegation by operator {operator}"),
     }

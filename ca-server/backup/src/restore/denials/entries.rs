@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, FixedClaims, FixedSubject, RegistrationEntry};
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, EntryChange, Leaf};
@@ -53,6 +53,14 @@ pub(super) fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayS
             let mut attempts = vec![narrowing(&narrowed)];
             if fallback != narrowed && !fallback.require_post_quantum {
                 attempts.push(narrowing(&fallback));
+            }
+            // The approval of a remote confirmation does not cover claims, but the entry can stay without them.
+            if narrowed.has_claims_or_subject() {
+                attempts.push(narrowing(&RegistrationEntry {
+                    jwt_claims: FixedClaims::default(),
+                    subject: FixedSubject::default(),
+                    ..narrowed
+                }));
             }
             attempts.push((Remedy::Withdrawn, deletion));
             DenialReplayStep::NeedsOperator(attempts)
@@ -157,5 +165,12 @@ fn intersection(
         require_post_quantum: old.require_post_quantum || new.require_post_quantum,
         // The former owner's files no longer declare a moved entry, and would prune it.
         owner: new.owner.clone(),
+        jwt_claims: old.jwt_claims.intersection(&new.jwt_claims),
+        // A part of a subject is another name, which may belong to another database user.
+        subject: if old.subject == new.subject {
+            old.subject.clone()
+        } else {
+            FixedSubject::default()
+        },
     })
 }

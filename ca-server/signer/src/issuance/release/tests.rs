@@ -11,6 +11,7 @@ use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::clock::ManualClock;
 use mintmark_identity::entropy::SeededEntropy;
+use mintmark_identity::entry::{FixedClaims, FixedSubject};
 use mintmark_identity::svid::x509::self_signed_authority;
 use mintmark_identity::svid::x509::{CaCertificate, CaSubject, Serial};
 use mintmark_identity::trust_domain::TrustDomain;
@@ -303,6 +304,8 @@ fn prepare_for(
     let resolved = ResolvedSubject {
         key_type: None,
         require_post_quantum: false,
+        jwt_claims: FixedClaims::default(),
+        x509_subject: FixedSubject::default(),
         spiffe_id: SpiffeId::parse(WEB).unwrap(),
         validity: Validity::issued_at(now, Duration::from_secs(3_600)),
         dns_names: Vec::new(),

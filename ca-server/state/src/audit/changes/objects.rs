@@ -58,6 +58,8 @@ pub fn entry_from_fields(
         key_type: text("key_type").unwrap_or_default(),
         require_post_quantum: flag("require_post_quantum"),
         owner: text("owner").unwrap_or_default(),
+        jwt_claims: text("jwt_claims").unwrap_or_default(),
+        subject: text("subject").unwrap_or_default(),
     })
 }
 

@@ -27,6 +27,7 @@ use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, UsedAppr
 use crate::core::command::ReplicatedCommand as _;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, Decision, to_stored_result};
+use crate::entries::commands::sets_claims_or_subject;
 use crate::governance::approvals::Approvals;
 
 /// Maximum backdating of a certificate.
@@ -274,7 +275,8 @@ fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
         }
         (Allowed::ConfirmRestore(_), Body::UpdateEntries(body)) => {
             let mut entries = body.updates.iter().filter_map(|one| one.entry.as_ref());
-            let is_marked = entries.any(|entry| entry.admin || entry.downstream);
+            let is_marked = entries
+                .any(|entry| entry.admin || entry.downstream || sets_claims_or_subject(entry));
             return (!is_marked).then_some(false);
         }
         _ => false,

@@ -212,7 +212,7 @@ impl State {
     #[must_use]
     pub fn clusters_that_can_register(&self, id: &SpiffeId) -> Vec<Admission<'_>> {
         let mut clusters = self.clusters_assigned(id);
-        if !clusters.is_empty() && self.leads_to_role(id) {
+        if !clusters.is_empty() && (self.leads_to_role(id) || self.leads_to_claims(id)) {
             clusters.clear();
         }
         clusters

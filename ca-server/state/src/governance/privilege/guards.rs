@@ -16,6 +16,7 @@ use crate::State;
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, Decision};
+use crate::entries::commands::sets_claims_or_subject;
 use crate::governance::grants::Grants;
 
 /// A non-admin operator who is assigning an identity.
@@ -36,7 +37,8 @@ impl Grants {
 
 /// Criticality checks, which determine whether a single admin may issue a credential without approval.
 impl State {
-    /// Returns true if any entry has the `admin` or `downstream` flag, or assigns an identity that requires approval.
+    /// Returns true if any entry has the `admin` or `downstream` flag, has or replaces claims or a subject, or assigns
+    /// an identity that requires approval.
     pub(crate) fn entries_give_privileges<'a>(
         &self,
         mut entries: impl Iterator<Item = &'a Entry>,
@@ -46,8 +48,12 @@ impl State {
         }
         entries.any(|entry| {
             let id = SpiffeId::parse(&entry.spiffe_id);
+            // Otherwise one admin could remove a subject and redirect the entry while an agent still caches its SVID.
+            let existing = entry.id.parse().ok().and_then(|id| self.entry(&id));
             entry.admin
                 || entry.downstream
+                || sets_claims_or_subject(entry)
+                || existing.is_some_and(RegistrationEntry::has_claims_or_subject)
                 || id.is_ok_and(|id| self.is_guarded_by_approvals(Holder::Identity(&id)))
         })
     }
@@ -97,8 +103,8 @@ impl State {
         self.check_no_foreign_delegation(own_operator_id(by.spiffe_id), id)
     }
 
-    /// Rejects creating, updating or deleting an entry that has the `admin` or `downstream` flag, or whose identity
-    /// grants access to a role or to a secret that the actor does not manage.
+    /// Rejects creating, updating or deleting an entry that has the `admin` or `downstream` flag, claims or a subject,
+    /// or whose identity grants access to those, to a role or to a secret that the actor does not manage.
     pub(crate) fn check_unprivileged_entry(
         &self,
         context: &ApplyContext<'_>,
@@ -106,6 +112,9 @@ impl State {
     ) -> Decision<()> {
         if entry.admin || entry.downstream {
             return Err(CommandRefusal::marked_entry());
+        }
+        if entry.has_claims_or_subject() {
+            return Err(CommandRefusal::entry_with_claims());
         }
         match self.format_version() {
             ..FORMAT_GUARDS => {
@@ -143,6 +152,27 @@ impl State {
         self.find_privilege(Holder::Identity(id), is_role).is_some()
     }
 
+    pub(super) fn leads_to_claims(&self, id: &SpiffeId) -> bool {
+        let is_claims = |one: &Privilege<'_>| matches!(one, Privilege::Claims(_));
+        self.find_privilege(Holder::Identity(id), is_claims)
+            .is_some()
+    }
+
+    /// Rejects an entry from a Kubernetes resource or an import that has claims or a subject, or opens a path to them.
+    pub(super) fn check_relays_no_claims(
+        &self,
+        entry: &RegistrationEntry,
+        existing: Option<&RegistrationEntry>,
+    ) -> Decision<()> {
+        if entry.has_claims_or_subject()
+            || existing.is_some_and(RegistrationEntry::has_claims_or_subject)
+            || opens_path(entry, existing) && self.leads_to_claims(&entry.spiffe_id)
+        {
+            return Err(CommandRefusal::source_leads_to_claims(&entry.spiffe_id));
+        }
+        Ok(())
+    }
+
     pub(super) fn check_no_role_or_foreign_secret(
         &self,
         roles: &ScopedRoles,
@@ -150,6 +180,9 @@ impl State {
     ) -> Decision<()> {
         if self.leads_to_role(id) {
             return Err(CommandRefusal::leads_to_power(id));
+        }
+        if self.leads_to_claims(id) {
+            return Err(CommandRefusal::leads_to_claims(id));
         }
         let managed = roles.scopes_for(Permission::Register);
         let is_foreign = |one: &Privilege<'_>| match one {

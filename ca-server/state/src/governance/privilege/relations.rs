@@ -100,6 +100,15 @@ fn reach_with_scopes(
                     privileges.extend(marks.map(|(_, mark)| format!("mark {mark}")));
                     true
                 }
+                Privilege::Claims(entry) => {
+                    if !entry.jwt_claims.is_empty() {
+                        privileges.insert(format!("claims {}", entry.jwt_claims.as_str()));
+                    }
+                    if !entry.subject.is_empty() {
+                        privileges.insert(format!("subject {}", entry.subject));
+                    }
+                    true
+                }
                 Privilege::Delegation(person) => {
                     privileges.insert(format!("delegation by operator/{person}"))
                 }
@@ -132,12 +141,10 @@ impl State {
         entry: &RegistrationEntry,
         budget: &mut Budget,
     ) -> Vec<FieldChange> {
-        let secrets = self.secrets.of_entry(&entry.id).map(Privilege::Secret);
-        let people = self.delegators_of(entry).into_iter();
         let own = Gain {
             id: None,
             is_own: true,
-            privileges: secrets.chain(people.map(Privilege::Delegation)).collect(),
+            privileges: self.privileges_of_entry(entry),
         };
         let gains = std::iter::once(own).chain(self.gains_of(Holder::Identity(&entry.spiffe_id)));
         reach(gains, entry.spiffe_id.as_str(), budget)

@@ -116,6 +116,7 @@ impl State {
         if is_new_path {
             self.check_no_foreign_delegation(None, id)?;
         }
+        self.check_relays_no_claims(entry, existing)?;
         if allow_roles {
             return Ok(());
         }

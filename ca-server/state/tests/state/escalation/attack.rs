@@ -302,7 +302,17 @@ impl Attack {
             (ISSUER, OWN_REPOSITORY),
             (elsewhere, OWN_UID),
         ]);
+        let mut rarely = |text: &str| {
+            if self.chance(20) {
+                text.to_owned()
+            } else {
+                String::new()
+            }
+        };
+        let (jwt_claims, subject) = (rarely(r#"{"team":"own"}"#), rarely("O=Own"));
         Entry {
+            jwt_claims,
+            subject,
             admin: self.chance(20),
             downstream: self.chance(20),
             expires_at_seconds: self.pick(&[0, (world.cluster.now + HOUR) / 1000]),

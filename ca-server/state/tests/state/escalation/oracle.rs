@@ -23,6 +23,8 @@ pub enum Loot {
     Secret(String, String),
     /// The path of an SVID that has a role or a mark.
     Role(String),
+    /// Fixed claims or a subject, in the words of a policy's input.
+    Claims(String),
     /// A token in Grace's name.
     Delegation,
     /// Any other control over the trust domain.
@@ -35,6 +37,7 @@ impl Loot {
             Self::Identity(_) => "identity",
             Self::Secret(..) => "secret",
             Self::Role(_) => "role",
+            Self::Claims(_) => "claims",
             Self::Delegation => "delegation",
             Self::Power(_) => "power",
         }
@@ -70,6 +73,15 @@ pub fn plunder(start: &World, world: &World) -> BTreeSet<Loot> {
         let is_marked = |one: &RegistrationEntry| one.admin || one.downstream;
         if state.entries_by_spiffe_id(id).any(is_marked) || has_role(cluster, id.path()) {
             loot.insert(Loot::Role(id.path().to_owned()));
+        }
+        if !entry.jwt_claims.is_empty() {
+            loot.insert(Loot::Claims(format!(
+                "claims {}",
+                entry.jwt_claims.as_str()
+            )));
+        }
+        if !entry.subject.is_empty() {
+            loot.insert(Loot::Claims(format!("subject {}", entry.subject)));
         }
         if let Some(agent) = agent {
             loot.extend(request_secrets_and_tokens(cluster, agent, entry));

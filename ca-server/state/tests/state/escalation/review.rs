@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, ChangePolicy, Refusal};
 use mintmark_queries::access_paths::{Origin, paths_to};
-use mintmark_state::changes::{LEADS_TO, SECRETS, values_after};
+use mintmark_state::changes::{LEADS_TO, PRIVILEGES, SECRETS, values_after};
 use mintmark_state::testing::*;
 use mintmark_state::{FORMAT_GUARDS, FORMAT_NEWEST, Target, command_name};
 
@@ -101,7 +101,7 @@ fn the_policy_sees_every_gain(start: &World, seed: u64) -> Option<(Body, String)
         world.record_credentials(&body);
         for change in &input {
             disclosed.extend(
-                ["spiffe_id", LEADS_TO, SECRETS]
+                ["spiffe_id", LEADS_TO, PRIVILEGES, SECRETS]
                     .map(|field| values_after(change, field))
                     .concat(),
             );
@@ -109,7 +109,7 @@ fn the_policy_sees_every_gain(start: &World, seed: u64) -> Option<(Body, String)
         for loot in plunder(start, &world) {
             let name = match loot {
                 Loot::Identity(path) => spiffe_id_text(&path),
-                Loot::Secret(name, _) => name,
+                Loot::Secret(name, _) | Loot::Claims(name) => name,
                 _ => continue,
             };
             let mut scopes = disclosed.iter().filter_map(|one| one.strip_suffix('*'));

@@ -14,6 +14,7 @@ use mintmark_proto::mintmark::raft::v1::{
     RecordSvidPrefix, Refusal, RestoreInstance,
 };
 use mintmark_proto::mintmark::state::v1::{Entry, Role};
+use mintmark_records::format::FORMAT_ENTRY_CLAIMS;
 use mintmark_state::FORMAT_NEWEST;
 use mintmark_state::testing::*;
 
@@ -40,7 +41,8 @@ pub const KEYS: [u8; 4] = [0xb1, 0xb2, 0xb3, 0xb4];
 /// The first token has a marked entry under its future agent.
 pub const TOKENS: [&str; 4] = ["awaited", "one", "two", "three"];
 pub const SECRETS: [&str; 2] = ["payments", "acme"];
-pub const ENTRIES: [&str; 9] = [
+pub const ENTRIES: [&str; 10] = [
+    "tagged",
     "root",
     "robot",
     "db",
@@ -54,7 +56,8 @@ pub const ENTRIES: [&str; 9] = [
 /// This identity has no role yet, and no attested node.
 pub const CANDIDATE: &str = "/ci/robot";
 pub const CANDIDATE_NODES: &str = "/ci/nodes";
-pub const IDS: [&str; 16] = [
+pub const IDS: [&str; 17] = [
+    "/acme/tagged-nodes",
     "/acme/root",
     "/acme/root-nodes",
     "/acme/racks",
@@ -136,7 +139,7 @@ impl World {
         });
         let replace = false;
         let mut commands = vec![Body::PutTokenIssuer(PutTokenIssuer { issuer, replace })];
-        commands.extend(entries(variant).into_iter().map(create));
+        commands.extend(entries(variant, format).into_iter().map(create));
         commands.extend(grants(variant));
         commands.extend(KEYS[..3].iter().map(|key| create_key(&cluster, *key)));
         commands.extend([
@@ -272,7 +275,7 @@ impl World {
     }
 }
 
-fn entries(variant: Variant) -> Vec<Entry> {
+fn entries(variant: Variant, format: u32) -> Vec<Entry> {
     let alias = |id: &str, path: &str, selector| entry(id, "/spire/server", path, &[selector]);
     let workload =
         |id: &str, parent: &str| entry(id, parent, &format!("/acme/{id}"), &["unix:uid:1"]);
@@ -301,6 +304,15 @@ fn entries(variant: Variant) -> Vec<Entry> {
         let nodes = format!("/acme/{name}-nodes");
         entries.push(alias(&format!("{name}-nodes"), &nodes, "node:a"));
         entries.push(workload(name, &nodes));
+    }
+    if format >= FORMAT_ENTRY_CLAIMS {
+        entries.push(alias("tagged-nodes", "/acme/tagged-nodes", "node:a"));
+        entries.push(alias("east-tagged", "/acme/tagged-nodes", EAST.selector));
+        entries.push(Entry {
+            jwt_claims: r#"{"team":"payments"}"#.into(),
+            subject: "O=Acme".into(),
+            ..workload("tagged", "/acme/tagged-nodes")
+        });
     }
     if variant == Variant::EveryExchangedNodeHasRole {
         entries.push(alias("exchanged", "/acme/exchanged", CLUSTER_CA));

@@ -4,11 +4,13 @@
 //! present, and dates are whole seconds.
 
 use serde::Serialize;
+use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
 use super::Audience;
 use crate::bundle::KID_BYTES_MAX;
 use crate::clock::Timestamp;
+use crate::entry::FixedClaims;
 use crate::jose::{self, JwsAlgorithm};
 use crate::spiffe_id::SpiffeId;
 
@@ -82,18 +84,30 @@ struct Payload<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     jti: Option<&'a str>,
     sub: &'a str,
+    #[serde(flatten)]
+    fixed: Map<String, Value>,
 }
 
 /// Encodes the header and claims for signing with the key `kid`.
 ///
 /// # Errors
 /// If the claims or the key ID are invalid.
-#[expect(
-    clippy::expect_used,
-    reason = "the types above hold only strings and numbers"
-)]
 pub fn jwt_signing_input(
     claims: &JwtClaims,
+    kid: &str,
+    algorithm: JwsAlgorithm,
+) -> Result<JwtSigningInput, JwtIssueError> {
+    jwt_signing_input_with(claims, &FixedClaims::default(), kid, algorithm)
+}
+
+/// Like [`jwt_signing_input`], but adds the fixed claims of an entry.
+///
+/// # Errors
+/// If the claims or the key ID are invalid.
+#[expect(clippy::expect_used, reason = "the types above hold only JSON values")]
+pub fn jwt_signing_input_with(
+    claims: &JwtClaims,
+    fixed: &FixedClaims,
     kid: &str,
     algorithm: JwsAlgorithm,
 ) -> Result<JwtSigningInput, JwtIssueError> {
@@ -127,6 +141,7 @@ pub fn jwt_signing_input(
         iss: claims.issuer.as_deref(),
         jti: claims.jti.as_deref(),
         sub: claims.spiffe_id.as_str(),
+        fixed: fixed.to_map(),
     };
     let header = serde_json::to_vec(&header).expect("serializing strings to memory cannot fail");
     let payload = serde_json::to_vec(&payload).expect("serializing strings to memory cannot fail");

@@ -87,13 +87,22 @@ impl NameRules {
         dns_names: &[String],
         has_ml_dsa_key: bool,
     ) -> Result<(), String> {
+        self.check_names(spiffe_id.len(), dns_names, has_ml_dsa_key)
+    }
+
+    /// `bytes` is the size of the names other than `dns_names`.
+    fn check_names(
+        &self,
+        mut bytes: usize,
+        dns_names: &[String],
+        has_ml_dsa_key: bool,
+    ) -> Result<(), String> {
         let count = dns_names.len();
         if count > DNS_NAMES_MAX {
             return Err(format!(
                 "it has {count} DNS names; at most {DNS_NAMES_MAX} are allowed"
             ));
         }
-        let mut bytes = spiffe_id.len();
         for name in dns_names {
             if !is_dns_name(name) {
                 return Err(format!("{name:?} is not a DNS name"));
@@ -125,8 +134,9 @@ impl NameRules {
     /// # Errors
     /// Describes the first problem.
     pub fn check_entry(&self, entry: &RegistrationEntry) -> Result<(), String> {
-        self.check(
-            entry.spiffe_id.as_str(),
+        let subject_bytes = entry.subject.to_string().len();
+        self.check_names(
+            entry.spiffe_id.as_str().len().saturating_add(subject_bytes),
             &entry.dns_names,
             entry.key_type.is_post_quantum(),
         )

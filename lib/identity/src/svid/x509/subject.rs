@@ -1,6 +1,6 @@
 //! Encodes the subject field ([`CaSubject`] and [`LeafSubject`]), and formats foreign names for display.
 //!
-//! Each attribute uses the string type that RFC 5280 appendix A requires. A subject must not be used for authorization;
+//! Each attribute uses the string type that RFC 5280 appendix A requires. Mintmark never authorizes by a subject;
 //! the identity is the SPIFFE ID in the SAN.
 
 use std::sync::LazyLock;
@@ -12,6 +12,7 @@ use x509_cert::name::Name;
 
 use super::serial::Serial;
 use super::structure::{encode_element, encode_sequence};
+use crate::entry::FixedSubject;
 
 /// Appears in the subject of every development authority, so that `doctor` can detect one in production.
 pub const DEVELOPMENT_SUBJECT_MARKER: &str = "DEV, not for production";
@@ -59,6 +60,8 @@ pub enum LeafSubject {
     Empty,
     /// Country and organization, and optionally a common name for software that ignores SANs.
     DistinguishedName(Option<String>),
+    /// An entry's organisation and unit, and optionally a common name.
+    Fixed(FixedSubject, Option<String>),
 }
 
 impl LeafSubject {
@@ -75,11 +78,31 @@ impl LeafSubject {
         Self::DistinguishedName(first.filter(|name| name.len() <= COMMON_NAME_MAX).cloned())
     }
 
+    /// Like [`Self::for_dns_names`], but `fixed` replaces the default country and organisation unless it is empty.
+    #[must_use]
+    pub fn for_entry(fixed: &FixedSubject, dns_names: &[String]) -> Self {
+        match Self::for_dns_names(dns_names) {
+            Self::DistinguishedName(name) if !fixed.is_empty() => Self::Fixed(fixed.clone(), name),
+            default => default,
+        }
+    }
+
     pub(crate) fn to_der(&self) -> der::Result<Vec<u8>> {
-        let Self::DistinguishedName(common_name) = self else {
-            return encode_name(&[]);
+        let (mut attributes, common_name) = match self {
+            Self::Empty => return encode_name(&[]),
+            Self::DistinguishedName(name) => (vec![ORGANIZATION_ATTRIBUTES.clone()?], name),
+            Self::Fixed(fixed, name) => {
+                let organization = fixed.organization().map(|value| text(ORGANIZATION, value));
+                let unit = fixed.unit().map(|value| text(ORGANIZATIONAL_UNIT, value));
+                (
+                    organization
+                        .into_iter()
+                        .chain(unit)
+                        .collect::<der::Result<_>>()?,
+                    name,
+                )
+            }
         };
-        let mut attributes = vec![ORGANIZATION_ATTRIBUTES.clone()?];
         if let Some(name) = common_name {
             attributes.push(text(COMMON_NAME, name)?);
         }
@@ -111,7 +134,7 @@ pub fn common_name(name: &[u8]) -> Option<String> {
     Some(text.into())
 }
 
-/// The leading attributes of every non-empty subject.
+/// The leading attributes of every default subject.
 static ORGANIZATION_ATTRIBUTES: LazyLock<der::Result<Vec<u8>>> =
     LazyLock::new(|| Ok([printable(COUNTRY, "US")?, text(ORGANIZATION, "Mintmark")?].concat()));
 
@@ -162,6 +185,29 @@ mod tests {
         let long = vec![format!("{}.example.org", "x".repeat(60))];
         assert_eq!(LeafSubject::for_dns_names(&long), LeafSubject::default());
         assert_eq!(LeafSubject::empty().to_der().unwrap(), [0x30, 0x00]);
+    }
+
+    #[test]
+    fn each_value_of_a_fixed_subject_is_one_text_attribute() {
+        let fixed = r"O=#0c01\, a+b,OU=<é>".parse().unwrap();
+        let der = LeafSubject::for_entry(&fixed, &["db".to_owned()])
+            .to_der()
+            .unwrap();
+        let name = Name::from_der(&der).unwrap();
+        let found: Vec<_> = name
+            .iter()
+            .map(|one| (one.oid, one.value.value()))
+            .collect();
+        let expected = [
+            (ORGANIZATION, "#0c01, a+b"),
+            (ORGANIZATIONAL_UNIT, "<é>"),
+            (COMMON_NAME, "db"),
+        ];
+        assert_eq!(found, expected.map(|(oid, value)| (oid, value.as_bytes())));
+        assert_eq!(
+            LeafSubject::for_entry(&FixedSubject::default(), &[]),
+            LeafSubject::default()
+        );
     }
 
     #[test]

@@ -358,6 +358,28 @@ fn any_number_of_evictions_and_bans_survive_a_restore_and_its_renumbering() {
 }
 
 #[test]
+fn only_unchanged_claims_and_subjects_survive() {
+    let with = |jwt_claims: &str, subject: &str| Entry {
+        jwt_claims: jwt_claims.into(),
+        subject: subject.into(),
+        ..web()
+    };
+    let mut old = cluster_in(mintmark_state::FORMAT_NEWEST);
+    old.create(with(r#"{"a":1,"b":1,"c":1}"#, "O=a,OU=b"));
+    // The value spans several leaves.
+    let claims = format!(r#"{{"a":1,"b":2,"d":"{}"}}"#, "é".repeat(1_000));
+    for (subject, expected) in [("O=a,OU=b", "O=a,OU=b"), ("O=a,OU=c", ""), ("", "")] {
+        let mut now = old.clone();
+        update(&mut now, with(&claims, subject));
+        let (restored, manual) = restore(&old, &now);
+        let left = stored_web(&restored).unwrap();
+        assert_eq!(left.jwt_claims.as_str(), r#"{"a":1}"#);
+        assert_eq!(left.subject.to_string(), expected);
+        assert_eq!(remedies(&manual), [Remedy::Narrowed]);
+    }
+}
+
+#[test]
 fn a_moved_entry_keeps_its_new_owner() {
     let (left, _) = restore_changed_web(mintmark_state::FORMAT_ENTRY_OWNERS, |entry| {
         entry.owner = "shop".to_owned()
