@@ -14,7 +14,8 @@ async fn main() -> anyhow::Result<()> {
     let address = std::env::args().nth(1).context("usage: orders ADDRESS")?;
     let web = AllowedPeers::only("spiffe://demo.test/web".parse()?);
     let source = X509Source::from_env().await?;
-    let mut server = source.mutual_tls(web).connect(address).await?;
+    let tls = source.mutual_tls(web).supervised();
+    let mut server = tls.connect(address).await?;
     let mut greeting = String::new();
     server.read_to_string(&mut greeting).await?;
     print!("{greeting}");

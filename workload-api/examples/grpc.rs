@@ -12,9 +12,8 @@
 //! ```
 #![allow(clippy::print_stdout, reason = "an example")]
 
-use hyper_util::rt::TokioIo;
-use mintmark_workload_api::{AllowedPeers, SpiffeId, X509Source};
-use tonic::transport::{Endpoint, Server};
+use mintmark_workload_api::{AllowedPeers, PeerId, X509Source};
+use tonic::service::Routes;
 use tonic::{Request, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -41,15 +40,9 @@ async fn main() -> anyhow::Result<()> {
 
 async fn ask(source: X509Source, address: String) -> anyhow::Result<()> {
     let web = AllowedPeers::only("spiffe://demo.test/web".parse()?);
-    let tls = source.mutual_tls(web).protocols(["h2"]);
-    // Called for each new connection.
-    let connector = tower::service_fn(move |_| {
-        let (tls, address) = (tls.clone(), address.clone());
-        async move { tls.connect(address).await.map(TokioIo::new) }
-    });
-    let channel = Endpoint::from_static("http://web")
-        .connect_with_connector(connector)
-        .await?;
+    let channel = source
+        .mutual_tls(web)
+        .channel(&format!("https://{address}"))?;
     let answer = HealthClient::new(channel)
         .check(HealthCheckRequest::default())
         .await?;
@@ -59,24 +52,15 @@ async fn ask(source: X509Source, address: String) -> anyhow::Result<()> {
 
 async fn serve(source: X509Source, address: String) -> anyhow::Result<()> {
     let orders = AllowedPeers::only("spiffe://demo.test/orders".parse()?);
-    let clients = source
-        .mutual_tls(orders)
-        .protocols(["h2"])
-        .listen(address)
-        .await?;
+    let server = source.mutual_tls(orders).bind(address).await?;
     let health = HealthService::from_health_reporter(tonic_health::server::HealthReporter::new());
     let service = HealthServer::with_interceptor(health, log_client);
-    Server::builder()
-        .add_service(service)
-        .serve_with_incoming(clients)
-        .await?;
+    server.serve(Routes::new(service)).await;
     Ok(())
 }
 
 /// Each request carries the client's identity.
 fn log_client(request: Request<()>) -> Result<Request<()>, Status> {
-    if let Some(client) = request.extensions().get::<SpiffeId>() {
-        println!("{client} asks");
-    }
+    println!("request from {}", PeerId::of(&request)?);
     Ok(request)
 }

@@ -13,11 +13,8 @@
 #![allow(clippy::print_stdout, reason = "an example")]
 
 use axum::Router;
-use axum::extract::ConnectInfo;
-use axum::extract::connect_info::Connected;
 use axum::routing::get;
-use axum::serve::{IncomingStream, Listener as AxumListener};
-use mintmark_workload_api::{AllowedPeers, Connection, Listener, SpiffeId, X509Source};
+use mintmark_workload_api::{AllowedPeers, PeerId, X509Source};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -39,9 +36,7 @@ async fn main() -> anyhow::Result<()> {
 
 async fn ask(source: X509Source, address: String) -> anyhow::Result<()> {
     let web = AllowedPeers::only("spiffe://demo.test/web".parse()?);
-    let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(source.mutual_tls(web).client_config()?)
-        .build()?;
+    let client = source.mutual_tls(web).http_client()?;
     let answer = client.get(format!("https://{address}/")).send().await?;
     print!("{}", answer.text().await?);
     Ok(())
@@ -49,46 +44,11 @@ async fn ask(source: X509Source, address: String) -> anyhow::Result<()> {
 
 async fn serve(source: X509Source, address: String) -> anyhow::Result<()> {
     let orders = AllowedPeers::only("spiffe://demo.test/orders".parse()?);
-    let clients = source.mutual_tls(orders).listen(address).await?;
-    let app = Router::new().route("/", get(hello));
-    let service = app.into_make_service_with_connect_info::<Client>();
-    axum::serve(Clients(clients), service).await?;
+    let server = source.mutual_tls(orders).bind(address).await?;
+    server.serve(Router::new().route("/", get(hello))).await;
     Ok(())
 }
 
-async fn hello(ConnectInfo(client): ConnectInfo<Client>) -> String {
-    format!("hello, {}\n", client.0)
-}
-
-/// The authenticated client, for handlers.
-#[derive(Clone)]
-struct Client(SpiffeId);
-
-impl Connected<IncomingStream<'_, Clients>> for Client {
-    fn connect_info(stream: IncomingStream<'_, Clients>) -> Self {
-        Self(stream.remote_addr().clone())
-    }
-}
-
-/// Adapts the listener for axum, using each client's SPIFFE ID as its address.
-struct Clients(Listener);
-
-impl AxumListener for Clients {
-    type Io = Connection;
-    type Addr = SpiffeId;
-
-    async fn accept(&mut self) -> (Connection, SpiffeId) {
-        match self.0.accept().await {
-            Some(client) => {
-                let peer = client.peer().clone();
-                (client, peer)
-            }
-            // The runtime is shutting down.
-            None => std::future::pending().await,
-        }
-    }
-
-    fn local_addr(&self) -> std::io::Result<SpiffeId> {
-        Err(std::io::ErrorKind::Unsupported.into())
-    }
+async fn hello(PeerId(client): PeerId) -> String {
+    format!("hello, {client}\n")
 }

@@ -14,7 +14,8 @@ async fn main() -> anyhow::Result<()> {
     let address = std::env::args().nth(1).context("usage: web ADDRESS")?;
     let orders = AllowedPeers::only("spiffe://demo.test/orders".parse()?);
     let source = X509Source::from_env().await?;
-    let mut clients = source.mutual_tls(orders).listen(address).await?;
+    let tls = source.mutual_tls(orders).supervised();
+    let mut clients = tls.listen(address).await?;
     while let Some(mut client) = clients.accept().await {
         tokio::spawn(async move {
             let greeting = format!("hello, {}\n", client.peer());

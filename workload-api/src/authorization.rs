@@ -28,7 +28,7 @@ pub enum SendError {
 
 /// A JWT-SVID encoded as a bearer credential.
 #[derive(Debug, Clone)]
-pub struct Bearer(HeaderValue);
+pub struct Bearer(pub(crate) HeaderValue);
 
 impl Bearer {
     /// Encodes a token as a header value.
@@ -89,6 +89,8 @@ impl Bearer {
 }
 
 /// A gRPC interceptor that sets `authorization: Bearer …` on every call.
+///
+/// It never refreshes its token. Long-running clients need [`AttachJwtLayer`](crate::AttachJwtLayer).
 #[derive(Debug, Clone)]
 pub struct BearerInterceptor(MetadataValue<Ascii>);
 
@@ -105,7 +107,7 @@ impl tonic::service::Interceptor for BearerInterceptor {
 }
 
 /// Checks that `peer` uses TLS or is a loopback address.
-fn confidential(peer: &Uri) -> Result<(), SendError> {
+pub(crate) fn confidential(peer: &Uri) -> Result<(), SendError> {
     let (Some(scheme), Some(host)) = (peer.scheme_str(), peer.host()) else {
         return Err(SendError::Unknown);
     };

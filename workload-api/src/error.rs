@@ -244,6 +244,15 @@ pub enum Error {
     /// The TLS library rejected the configuration. This does not happen in practice.
     #[error("cannot set up TLS")]
     Tls(#[from] TlsConfigError),
+    /// A server's URL is malformed, or its scheme is not `https`.
+    #[error("invalid URL {0:?}: use the form https://HOST:PORT")]
+    Url(String),
+    /// An HTTP request could not be built or sent.
+    #[error("the request failed")]
+    Request(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// An HTTP request exceeded its timeout.
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
 }
 
 impl fmt::Debug for Error {

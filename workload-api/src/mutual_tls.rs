@@ -21,15 +21,18 @@ use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
 use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio_rustls::TlsConnector;
+use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
 use crate::peers::AllowedPeers;
 use crate::source::x509::X509Source;
 
 mod connection;
+mod lease;
 mod listener;
 
 pub use connection::Connection;
+use lease::LocalIdentity;
 pub use listener::Listener;
 
 /// Timeout for connecting, including the TLS handshake.
@@ -54,6 +57,7 @@ pub struct MutualTls {
     source: X509Source,
     peers: AllowedPeers,
     protocols: Vec<Vec<u8>>,
+    is_supervised: bool,
 }
 
 impl X509Source {
@@ -64,6 +68,7 @@ impl X509Source {
             source: self.clone(),
             peers,
             protocols: Vec::new(),
+            is_supervised: false,
         }
     }
 }
@@ -74,6 +79,17 @@ impl MutualTls {
     #[must_use]
     pub fn protocols<'a>(mut self, names: impl IntoIterator<Item = &'a str>) -> Self {
         self.protocols = names.into_iter().map(|name| name.into()).collect();
+        self
+    }
+
+    /// Ties the connections of [`listen`](Self::listen) and [`connect`](Self::connect) to the peer's SVID. Reads and
+    /// writes fail once it has expired, and within a second after its root leaves the bundle.
+    /// [`Connection::retiring`] gives notice beforehand.
+    ///
+    /// The [adapters](crate::adapters) always do this. It has no effect on rustls configurations.
+    #[must_use]
+    pub const fn supervised(mut self) -> Self {
+        self.is_supervised = true;
         self
     }
 
@@ -122,7 +138,8 @@ impl MutualTls {
     /// [`Error::Listen`] if the address cannot be bound.
     pub async fn listen(&self, address: impl ToSocketAddrs + Display) -> Result<Listener, Error> {
         let place = address.to_string();
-        Listener::bind(address, self.server_config()?)
+        let supervisor = self.is_supervised.then(|| self.source.clone());
+        Listener::bind(address, self.server_config()?, supervisor)
             .await
             .map_err(|cause| Error::Listen {
                 address: place,
@@ -139,15 +156,29 @@ impl MutualTls {
         &self,
         address: impl ToSocketAddrs + Display,
     ) -> Result<Connection, Error> {
+        self.connect_with_token(address, CancellationToken::new())
+            .await
+    }
+
+    /// Cancels `retiring` when a supervised connection retires.
+    pub(crate) async fn connect_with_token(
+        &self,
+        address: impl ToSocketAddrs + Display,
+        retiring: CancellationToken,
+    ) -> Result<Connection, Error> {
         let place = address.to_string();
-        self.source.svid()?;
-        let stranger = Arc::new(OnceLock::new());
-        let seen = Arc::clone(&stranger);
+        let local = LocalIdentity::capture(&self.source)?;
+        let unauthorized = Arc::new(OnceLock::new());
+        let seen = Arc::clone(&unauthorized);
         let config = self.client(move |id| drop(seen.set(id.clone())))?;
         let opened = tokio::time::timeout(CONNECT_LIMIT, open(address, config)).await;
-        match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        let mut opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        if self.is_supervised {
+            opened = opened.and_then(|connection| connection.supervise(local, retiring));
+        }
+        match opened {
             Ok(connection) => Ok(connection),
-            Err(cause) => Err(match stranger.get() {
+            Err(cause) => Err(match unauthorized.get() {
                 Some(found) => Error::WrongPeer {
                     address: place,
                     found: found.clone(),
@@ -196,7 +227,7 @@ async fn dial(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
 /// Logs rejected peers, because libraries that use these configurations do not identify the peer in their errors.
 fn log_refusal(peers: &AllowedPeers) -> impl Fn(&SpiffeId) + Send + Sync + 'static {
     let peers = peers.clone();
-    move |id| tracing::warn!(peer = %id, admitted = %peers, "rejected a peer whose identity is valid but not authorized")
+    move |id| peers.log_refusal(id)
 }
 
 #[cfg(test)]

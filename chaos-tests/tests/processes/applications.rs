@@ -13,7 +13,7 @@ const GUIDE: &str = "docs/guides/applications.md";
 async fn the_rust_programs_of_the_guide_talk_to_each_other_and_to_nobody_else() {
     let guide = Guide::read(GUIDE);
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../workload-api/examples");
-    for (name, text) in guide.files("Rust") {
+    for (name, text) in guide.files("Rust").into_iter().chain(guide.files("JWTs")) {
         let example = std::fs::read_to_string(examples.join(&name)).unwrap();
         // Readers have no need of our lints.
         let lines = example.split_inclusive('\n');
@@ -54,4 +54,13 @@ fn the_examples_for_http_and_grpc_tell_each_side_who_the_other_is() {
              {program} orders 127.0.0.1:8443  # prints {answer}\n"
         ));
     }
+}
+
+#[test]
+fn the_jwt_example_of_the_guide_authenticates_its_caller() {
+    let guide = Guide::read(GUIDE);
+    let mut reader = guide.start_following();
+    reader.install_example("jwt");
+    reader.follow(&guide, "Two hints");
+    reader.follow(&guide, "JWTs");
 }

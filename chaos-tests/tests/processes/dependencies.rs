@@ -130,6 +130,27 @@ fn applications_build_only_the_spiffe_types_and_the_wire_formats() {
 }
 
 #[test]
+fn the_library_forces_no_tls_provider_server_protocol_or_full_tokio_on_applications() {
+    let tree = cargo(&[
+        "tree",
+        "--package=mintmark-workload-api",
+        "--no-default-features",
+        "--features=axum,tonic,reqwest,testing",
+        "--edges=normal",
+        "--prefix=none",
+        "--format={p} {f}",
+    ]);
+    for (package, feature) in [
+        ("rustls ", "aws_lc_rs"),
+        ("mintmark-proto ", "all-protocols"),
+        ("tokio ", "full"),
+    ] {
+        let line = tree.lines().find(|line| line.starts_with(package)).unwrap();
+        assert!(!line.contains(feature), "{line}");
+    }
+}
+
+#[test]
 fn the_client_side_builds_without_the_daemons() {
     let portable = ["--package=mintmark", "--no-default-features"];
     let members = workspace_members();

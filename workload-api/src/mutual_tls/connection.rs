@@ -4,15 +4,21 @@
 
 use std::fmt;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::Certificate;
+use mintmark_identity::svid::x509::verify::Usage;
 use rustls::{AlertDescription, Error as TlsError};
+use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
+
+use super::lease::{Lease, LocalIdentity};
 
 #[expect(
     clippy::disallowed_types,
@@ -27,6 +33,32 @@ type Stream = TlsStream<tokio::net::TcpStream>;
 pub struct Connection {
     stream: Stream,
     peer: SpiffeId,
+    lease: Option<Lease>,
+    // One for each direction, because different tasks may read and write.
+    read_gate: Gate,
+    write_gate: Gate,
+}
+
+/// Fails I/O once the lease has ended, and wakes the task that is waiting for it.
+#[derive(Debug, Default)]
+struct Gate(Option<Pin<Box<WaitForCancellationFutureOwned>>>);
+
+impl Gate {
+    fn new(lease: &Lease) -> Self {
+        Self(Some(Box::pin(lease.ended.clone().cancelled_owned())))
+    }
+
+    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if let Some(ended) = &mut self.0
+            && ended.as_mut().poll(context).is_ready()
+        {
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the peer's SVID has expired or is no longer trusted: reconnect",
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// In TLS 1.3 the client completes its handshake before the server verifies its certificate, so a rejection surfaces on
@@ -52,7 +84,61 @@ impl Connection {
             certificate.content.names.uris.first()?.parse().ok()
         });
         let peer = peer.ok_or_else(|| io::Error::other("the peer presented no SPIFFE ID"))?;
-        Ok(Self { stream, peer })
+        Ok(Self {
+            stream,
+            peer,
+            lease: None,
+            read_gate: Gate::default(),
+            write_gate: Gate::default(),
+        })
+    }
+
+    pub(super) fn supervise(
+        mut self,
+        local: LocalIdentity,
+        retiring: CancellationToken,
+    ) -> io::Result<Self> {
+        let usage = match self.stream {
+            TlsStream::Client(_) => Usage::Server,
+            TlsStream::Server(_) => Usage::Client,
+        };
+        let lease = Lease::start(local, self.peer_certificates().to_vec(), usage, retiring)?;
+        (self.read_gate, self.write_gate) = (Gate::new(&lease), Gate::new(&lease));
+        self.lease = Some(lease);
+        Ok(self)
+    }
+
+    /// Completes when a [supervised](crate::MutualTls::supervised) connection should finish its work and be replaced.
+    /// It never completes for other connections.
+    pub fn retiring(&self) -> impl Future<Output = ()> + Send + use<> {
+        let token = self.lease.as_ref().map(|lease| lease.retiring.clone());
+        token.unwrap_or_default().cancelled_owned()
+    }
+
+    /// Completes when a [supervised](crate::MutualTls::supervised) connection stops allowing I/O, or is dropped. It
+    /// never completes for other connections.
+    pub fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
+        let token = self.lease.as_ref().map(|lease| lease.ended.clone());
+        token.unwrap_or_default().cancelled_owned()
+    }
+
+    /// Returns the peer's chain, leaf first. [`X509Source::verify`](crate::X509Source::verify) returns its details,
+    /// such as the expiry.
+    #[must_use]
+    pub fn peer_certificates(&self) -> &[CertificateDer<'static>] {
+        self.stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .unwrap_or_default()
+    }
+
+    /// Returns the peer's network address.
+    ///
+    /// # Errors
+    /// If the socket is no longer connected.
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
+        self.stream.get_ref().0.peer_addr()
     }
 
     /// Returns the peer's SPIFFE ID.
@@ -89,6 +175,7 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.read_gate.check(context)?;
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         read.map_err(explained)
     }
@@ -100,6 +187,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.write_gate.check(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -108,6 +196,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.write_gate.check(context)?;
         Pin::new(&mut self.stream).poll_write_vectored(context, parts)
     }
 
@@ -116,10 +205,12 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.write_gate.check(context)?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.write_gate.check(context)?;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -25,8 +25,11 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::Stream;
+use tokio_util::sync::CancellationToken;
 
 use super::Connection;
+use super::lease::LocalIdentity;
+use crate::X509Source;
 
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 /// Maximum number of clients that are in a handshake or waiting to be accepted. Further clients wait in the kernel's
@@ -35,7 +38,7 @@ const CLIENTS_MAX: usize = 512;
 /// A handshake that takes longer than this may be aborted to make room for another client.
 const SLOW: Duration = Duration::from_secs(1);
 /// How often to check for slow handshakes while at capacity.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before accepting again after the system runs out of sockets.
 const EXHAUSTED_PAUSE: Duration = Duration::from_secs(1);
 
@@ -59,12 +62,13 @@ impl Listener {
     pub(super) async fn bind(
         address: impl ToSocketAddrs,
         config: ServerConfig,
+        supervisor: Option<X509Source>,
     ) -> io::Result<Self> {
         let tcp = TcpListener::bind(address).await?;
         let address = tcp.local_addr()?;
         let (sender, ready) = mpsc::channel(1);
         let tls = TlsAcceptor::from(Arc::new(config));
-        let accepting = accept_all(tcp, tls, sender, CLIENTS_MAX);
+        let accepting = accept_all(tcp, tls, supervisor, sender, CLIENTS_MAX);
         Ok(Self {
             ready,
             address,
@@ -93,7 +97,7 @@ impl Stream for Listener {
 }
 
 /// A handshake in progress.
-struct Greeting {
+struct PendingHandshake {
     host: IpAddr,
     since: Instant,
     /// Dropping this aborts the handshake. The channel closes when the handshake is over.
@@ -103,12 +107,13 @@ struct Greeting {
 async fn accept_all(
     tcp: TcpListener,
     tls: TlsAcceptor,
+    supervisor: Option<X509Source>,
     ready: mpsc::Sender<Connection>,
     clients_max: usize,
 ) {
     let places = Arc::new(Semaphore::new(clients_max));
     let mut clients = JoinSet::new();
-    let mut greetings = Vec::new();
+    let mut handshakes = Vec::new();
     loop {
         let (client, address) = match tcp.accept().await {
             Ok(accepted) => accepted,
@@ -120,26 +125,26 @@ async fn accept_all(
             }
         };
         while clients.try_join_next().is_some() {}
-        greetings.retain(|greeting: &Greeting| !greeting.ends.is_closed());
+        handshakes.retain(|pending: &PendingHandshake| !pending.ends.is_closed());
         let place = loop {
             let place = Arc::clone(&places).acquire_owned();
-            match tokio::time::timeout(LOOK_EVERY, place).await {
+            match tokio::time::timeout(CHECK_INTERVAL, place).await {
                 Ok(Ok(place)) => break place,
                 Ok(Err(_)) => return,
-                Err(_) => make_room(&mut greetings),
+                Err(_) => make_room(&mut handshakes),
             }
         };
         let (ends, ended) = oneshot::channel();
         let host = address.ip();
         let since = Instant::now();
-        greetings.push(Greeting { host, since, ends });
-        let (tls, ready) = (tls.clone(), ready.clone());
+        handshakes.push(PendingHandshake { host, since, ends });
+        let (tls, supervisor, ready) = (tls.clone(), supervisor.clone(), ready.clone());
         clients.spawn(async move {
-            let greeted = tokio::select! {
-                greeted = handshake(client, tls) => greeted,
+            let result = tokio::select! {
+                result = handshake(client, tls, supervisor) => result,
                 _ = ended => Err(io::Error::other("too many concurrent handshakes")),
             };
-            match greeted {
+            match result {
                 // Sending fails only if the listener was dropped.
                 Ok(connection) => drop(ready.send(connection).await),
                 Err(error) => tracing::debug!(%address, %error, "a TLS handshake failed"),
@@ -151,22 +156,32 @@ async fn accept_all(
 
 /// Finds the host with the most slow handshakes and aborts them, so that one host cannot lock out the others. Completed
 /// handshakes and fast ones, as in a burst of legitimate clients, are unaffected.
-fn make_room(greetings: &mut Vec<Greeting>) {
-    greetings.retain(|greeting| !greeting.ends.is_closed());
-    let is_slow = |greeting: &Greeting| greeting.since.elapsed() >= SLOW;
+fn make_room(handshakes: &mut Vec<PendingHandshake>) {
+    handshakes.retain(|pending| !pending.ends.is_closed());
+    let is_slow = |pending: &PendingHandshake| pending.since.elapsed() >= SLOW;
     let mut hosts: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for greeting in greetings.iter().filter(|greeting| is_slow(greeting)) {
-        *hosts.entry(greeting.host).or_default() += 1;
+    for pending in handshakes.iter().filter(|pending| is_slow(pending)) {
+        *hosts.entry(pending.host).or_default() += 1;
     }
     if let Some((busiest, _)) = hosts.into_iter().max_by_key(|(_, count)| *count) {
-        greetings.retain(|greeting| greeting.host != busiest || !is_slow(greeting));
+        handshakes.retain(|pending| pending.host != busiest || !is_slow(pending));
     }
 }
 
-async fn handshake(client: TcpStream, tls: TlsAcceptor) -> io::Result<Connection> {
+async fn handshake(
+    client: TcpStream,
+    tls: TlsAcceptor,
+    supervisor: Option<X509Source>,
+) -> io::Result<Connection> {
+    let local = supervisor.as_ref().map(LocalIdentity::capture);
+    let local = local.transpose().map_err(io::Error::other)?;
     client.set_nodelay(true)?;
     let stream = tokio::time::timeout(HANDSHAKE_LIMIT, tls.accept(client)).await??;
-    Connection::from_tls_stream(stream.into())
+    let connection = Connection::from_tls_stream(stream.into())?;
+    match local {
+        Some(local) => connection.supervise(local, CancellationToken::new()),
+        None => Ok(connection),
+    }
 }
 
 /// Returns true if the error only means that a client disconnected before it was accepted.
@@ -206,7 +221,7 @@ mod tests {
         let address = tcp.local_addr().unwrap();
         let (sender, mut ready) = mpsc::channel(1);
         let acceptor = TlsAcceptor::from(Arc::new(tls.server_config().unwrap()));
-        let _accepting = JoinSet::from_iter([accept_all(tcp, acceptor, sender, 3)]);
+        let _accepting = JoinSet::from_iter([accept_all(tcp, acceptor, None, sender, 3)]);
 
         let other = from([127, 0, 0, 2], address).await;
         let first = from([127, 0, 0, 3], address).await;

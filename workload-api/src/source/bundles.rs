@@ -138,8 +138,6 @@ impl JwtBundles {
     /// Verifies a token against the bundle of its subject's trust domain. Its audience must include one of
     /// `expected_audience`, and `leeway` is the allowed clock skew.
     ///
-    /// Prefer [`JwtSource::validate`](super::jwt::JwtSource::validate) if the agent is reachable.
-    ///
     /// # Errors
     /// Fails if the token is invalid, or if there is no bundle for its trust domain.
     pub fn verify(

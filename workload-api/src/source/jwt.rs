@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::{Audience, VerifiedJwtSvid};
 
@@ -25,7 +26,7 @@ use crate::error::{ClientError, Error, SourceError};
 ///
 /// let source = JwtSource::from_env().await?;
 /// let mine = source.fetch(&Audience::new(["payments"])?).await?;
-/// let theirs = source.validate("orders", "eyJhbGciOi…").await?;
+/// let theirs = source.verify("eyJhbGciOi…", &Audience::new(["orders"])?)?;
 /// println!("I am {}, they are {}", mine.spiffe_id, theirs.spiffe_id);
 /// # Ok(())
 /// # }
@@ -99,8 +100,8 @@ impl JwtSource {
         Ok(self.settle(answer)?)
     }
 
-    /// Asks the agent to validate a peer's token for `audience`. This is the recommended approach, because the agent
-    /// has all the bundles and applies every validation rule (Workload API, section 6.3).
+    /// Asks the agent to validate a peer's token for `audience`. This fails while the agent restarts, so services
+    /// should use [`Self::verify`] or [`RequireJwtLayer`](crate::RequireJwtLayer).
     ///
     /// # Errors
     /// [`ClientError::Invalid`] if the token is invalid.
@@ -119,7 +120,7 @@ impl JwtSource {
         token: &str,
         expected_audience: &Audience,
     ) -> Result<VerifiedJwtSvid, SourceError> {
-        let now = self.0.bundles.settings().now();
+        let now = self.now();
         let bundles = self.bundles()?;
         Ok(bundles.verify(token, expected_audience, now, Duration::ZERO)?)
     }
@@ -142,6 +143,10 @@ impl JwtSource {
     #[must_use]
     pub fn watch(&self) -> Watch<JwtBundles> {
         self.0.bundles.watch()
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        self.0.bundles.settings().now()
     }
 
     async fn client(&self) -> Result<Client, ClientError> {

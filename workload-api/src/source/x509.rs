@@ -47,6 +47,8 @@ impl PartialEq for HeldIdentity {
 #[derive(Debug, Clone, PartialEq)]
 pub struct X509Context {
     identities: Vec<HeldIdentity>,
+    /// The ID of the root that each identity chains to.
+    anchor_ids: Vec<String>,
     bundles: X509Bundles,
 }
 
@@ -71,13 +73,14 @@ impl X509Context {
             }
         }
         let bundles = X509Bundles::new(&authorities, limits)?;
-        let identities: Result<Vec<HeldIdentity>, ClientError> = update
+        let (identities, anchor_ids) = update
             .identities
             .into_iter()
             .map(|identity| checked(identity, &bundles, now))
-            .collect();
+            .collect::<Result<_, _>>()?;
         Ok(Self {
-            identities: identities?,
+            identities,
+            anchor_ids,
             bundles,
         })
     }
@@ -152,7 +155,7 @@ fn checked(
     identity: X509Identity,
     bundles: &X509Bundles,
     now: Timestamp,
-) -> Result<HeldIdentity, ClientError> {
+) -> Result<(HeldIdentity, String), ClientError> {
     let wrong =
         |error: &dyn std::fmt::Display| ClientError::malformed("x509_svid", error.to_string());
     let chain: Vec<CertificateDer<'static>> = identity
@@ -167,13 +170,14 @@ fn checked(
             "does not match the certificate",
         ));
     }
-    bundles
+    let verified = bundles
         .verify_own_svid(svid.chain(), now)
         .map_err(|error| wrong(&error))?;
-    Ok(HeldIdentity {
+    let held = HeldIdentity {
         svid: Arc::new(svid),
         hint: identity.hint,
-    })
+    };
+    Ok((held, verified.anchor_id))
 }
 
 /// A source of up-to-date X.509-SVIDs and bundles for this process.
@@ -258,12 +262,19 @@ impl X509Source {
     /// [`SourceError::Expired`] if the SVID was not renewed in time, or [`SourceError::Refused`] if renewal was
     /// permanently refused.
     pub fn svid(&self) -> Result<Arc<X509Svid>, SourceError> {
-        if let Some(hint) = &self.hint {
-            return self.svid_with_hint(hint);
-        }
+        Ok(self.svid_and_anchor_id()?.0)
+    }
+
+    pub(crate) fn svid_and_anchor_id(&self) -> Result<(Arc<X509Svid>, String), SourceError> {
         let context = self.context()?;
-        let identity = context.default_identity().ok_or(SourceError::Stopped)?;
-        self.current(identity)
+        let mut identities = context.identities.iter().zip(&context.anchor_ids);
+        let (identity, anchor_id) = match self.hint.as_deref() {
+            Some(hint) => identities
+                .find(|(identity, _)| identity.hint == hint)
+                .ok_or_else(|| SourceError::NoSuchHint(hint.to_owned()))?,
+            None => identities.next().ok_or(SourceError::Stopped)?,
+        };
+        Ok((self.current(identity)?, anchor_id.clone()))
     }
 
     /// Returns the current SVID with this hint.
@@ -305,6 +316,10 @@ impl X509Source {
         let now = self.running.settings().now();
         let context = self.context()?;
         Ok(context.bundles().verify(chain, now, usage)?)
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        self.running.settings()
     }
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {

@@ -20,6 +20,7 @@ use tonic::Status;
 use super::{Answer, FakeApi, FakeTrustDomain};
 use crate::endpoint::Endpoint;
 use crate::source::Settings;
+use crate::source::jwt::JwtSource;
 use crate::source::x509::X509Source;
 
 const SOCKET: &str = "api.sock";
@@ -84,6 +85,16 @@ impl FakeAgent {
     pub async fn source(&self) -> X509Source {
         let settings = Settings::new(self.endpoint());
         X509Source::start(settings)
+            .await
+            .expect("the agent has identities")
+    }
+
+    /// Starts a JWT source that is connected to this agent.
+    ///
+    /// # Panics
+    /// If the agent has no identities.
+    pub async fn jwt_source(&self) -> JwtSource {
+        JwtSource::start(Settings::new(self.endpoint()))
             .await
             .expect("the agent has identities")
     }

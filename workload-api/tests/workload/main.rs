@@ -15,11 +15,13 @@
     reason = "tests"
 )]
 
+mod adapters;
 mod broker;
 mod client;
 mod fake_agent;
 mod fake_broker_api;
 mod fuzz_seeds;
+mod jwt_layers;
 mod mutual_tls;
 mod pki;
 mod source_jwt;
