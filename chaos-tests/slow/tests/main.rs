@@ -20,6 +20,7 @@ mod joins;
 mod key_services;
 mod kills;
 mod kube_apiserver;
+mod library;
 mod manual;
 mod pinned_seeds;
 mod post_quantum;
