@@ -56,7 +56,7 @@ const TAKEN_BACK: &str = "what is taken back is gone within a second";
 
 #[rustfmt::skip]
 /// All of them.
-pub const BUGS: [Bug; 43] = [
+pub const BUGS: [Bug; 45] = [
     // The log, and what is made of it.
     bug("log-not-synced", "Log entries are acknowledged without a sync.",
         &[EQUAL_STATE, NO_PROCESS_ENDS, HEALS, LEADERS_HAVE_ALL], 1),
