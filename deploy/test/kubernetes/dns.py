@@ -1,25 +1,41 @@
-"""A name server for the pods of a test. It resolves Services, and the pods of headless Services."""
+"""A name server for the pods of a test. It resolves Services, and the pods of headless Services.
+
+    dns.py FOLDER    the directory with the certificates of node.sh
+"""
 
 import contextlib
 import functools
+import http.client
 import json
 import socket
+import ssl
 import struct
-import subprocess
+import sys
 import time
+from typing import Any
+
+tls = ssl.create_default_context(cafile=f"{sys.argv[1]}/ca.crt")
+# The test CA has no key usage extension, which Python 3.13 would require.
+tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+tls.load_cert_chain(f"{sys.argv[1]}/admin.crt", f"{sys.argv[1]}/admin.key")
+
+
+def list_objects(path: str) -> Any:
+    """Queries the API server directly: on a busy machine, starting kubectl takes so long that queries pile up."""
+    with contextlib.closing(http.client.HTTPSConnection("10.99.0.1", context=tls, timeout=5)) as api:
+        api.request("GET", path)
+        return json.load(api.getresponse())["items"]
 
 
 @functools.lru_cache(maxsize=1)
 def addresses(second):
     """The addresses of every name, looked up once in a second."""
     found = {}
-    text = subprocess.run(["kubectl", "get", "services,endpointslices", "-A", "-o", "json"], capture_output=True, check=True).stdout
-    for one in json.loads(text)["items"]:
+    for one in list_objects("/api/v1/services"):
+        if (address := one["spec"]["clusterIP"]) != "None":
+            found["{name}.{namespace}.svc.cluster.local".format(**one["metadata"])] = [address]
+    for one in list_objects("/apis/discovery.k8s.io/v1/endpointslices"):
         about = one["metadata"]
-        if one["kind"] == "Service":
-            if (address := one["spec"]["clusterIP"]) != "None":
-                found[f"{about['name']}.{about['namespace']}.svc.cluster.local"] = [address]
-            continue
         if "service.kubernetes.io/headless" not in about["labels"]:
             continue
         service = f"{about['labels'].get('kubernetes.io/service-name')}.{about['namespace']}.svc.cluster.local"
@@ -48,5 +64,5 @@ with socket.socket(type=socket.SOCK_DGRAM) as server:
     while True:
         asked, client = server.recvfrom(512)
         # A client retries if it gets no response. Sending fails if its pod was deleted in the meantime.
-        with contextlib.suppress(subprocess.CalledProcessError, OSError):
+        with contextlib.suppress(KeyError, OSError):
             server.sendto(answer(asked), client)

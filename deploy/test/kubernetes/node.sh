@@ -71,7 +71,7 @@ for program in kube-controller-manager kube-scheduler; do
   start "$program" "$@"
 done
 start_kubelet
-start python3 deploy/test/kubernetes/dns.py
+start python3 deploy/test/kubernetes/dns.py "$folder"
 answers kubectl wait --for=condition=Ready node/node --timeout=1s
 
 # Nothing makes volumes here: these wait for the servers.
