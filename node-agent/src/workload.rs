@@ -194,15 +194,14 @@ impl WorkloadAttestors {
         unneeded: &Lookups,
         is_sufficient: IsSufficient<'_>,
     ) -> Result<AttestedProcess, AttestError> {
-        let mut provisional = Findings::new();
-        for attestor in self.attestors.iter() {
-            let mut found = attestor.attest_provisionally(pid).await;
-            found.is_provisional = true;
-            provisional.push(Ok(found));
-        }
-        let (findings, mut progress) = watch::channel(provisional);
+        let pending = self
+            .attestors
+            .iter()
+            .map(|one| Ok(AttestedProcess::pending(one.kind())));
+        let (findings, mut progress) = watch::channel::<Findings>(pending.collect());
         let sufficient = async {
             tokio::time::sleep(SLOW_ATTESTOR_WAIT).await;
+            self.add_provisional_results(pid, &findings).await;
             let is_done = |all: &Findings| {
                 self.combine(all, earlier)
                     .is_ok_and(|found| is_sufficient(&found))
@@ -215,6 +214,21 @@ impl WorkloadAttestors {
             _ = tokio::time::timeout(ATTESTATION_TIMEOUT, sufficient) => {}
         }
         self.combine(&findings.borrow(), earlier)
+    }
+
+    /// Adds the facts that the unfinished attestors can supply without their dependencies.
+    async fn add_provisional_results(&self, pid: u32, findings: &watch::Sender<Findings>) {
+        for (index, attestor) in self.attestors.iter().enumerate() {
+            let mut found = attestor.attest_provisionally(pid).await;
+            found.is_provisional = true;
+            findings.send_modify(|all| {
+                if let Some(Ok(finding)) = all.get_mut(index)
+                    && finding.is_provisional
+                {
+                    *finding = found;
+                }
+            });
+        }
     }
 
     /// Runs all attestors concurrently, and replaces each provisional result when its attestor finishes.

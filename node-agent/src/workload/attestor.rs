@@ -87,6 +87,16 @@ pub struct AttestedProcess {
 }
 
 impl AttestedProcess {
+    /// Returns the result that stands for an attestor until it responds.
+    pub(super) fn pending(kind: &str) -> Self {
+        let mut pending = Self {
+            is_provisional: true,
+            ..Self::default()
+        };
+        pending.add_unchecked(kind, "the attestor has not responded");
+        pending
+    }
+
     /// Returns the result of an attestor that skipped its only lookup.
     #[must_use]
     pub fn skipping(lookup: Lookup) -> Self {
@@ -362,9 +372,7 @@ pub trait WorkloadAttestor: Send + Sync + fmt::Debug {
     /// Returns the result that applies until [`Self::attest`] finishes. It must not wait for any dependency.
     async fn attest_provisionally(&self, pid: u32) -> AttestedProcess {
         let _ = pid;
-        let mut pending = AttestedProcess::default();
-        pending.add_unchecked(self.kind(), "the attestor has not responded");
-        pending
+        AttestedProcess::pending(self.kind())
     }
 
     /// Returns the UID of a process's pod without separators. It must not wait for any dependency.

@@ -8,7 +8,7 @@ use std::{
     io::{self, Read},
     os::fd::AsRawFd,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use mintmark_runtime::{
@@ -121,6 +121,8 @@ pub trait ProcessInfo: Send + Sync + std::fmt::Debug {
 pub struct OsProcessInfo {
     disk: Arc<dyn Disk>,
     root: PathBuf,
+    /// Set once the agent's ID maps are known to be complete. The kernel lets them be written only once.
+    maps_all_ids: OnceLock<()>,
 }
 
 impl OsProcessInfo {
@@ -129,11 +131,21 @@ impl OsProcessInfo {
         Self {
             disk,
             root: PathBuf::from("/proc"),
+            maps_all_ids: OnceLock::new(),
         }
     }
 
     fn path(&self, pid: u32, name: &str) -> PathBuf {
         self.root.join(pid.to_string()).join(name)
+    }
+
+    /// Reads a file of a process. An empty buffer would grow in small steps, each of which costs a system call.
+    fn read(&self, pid: u32, name: &str) -> io::Result<Vec<u8>> {
+        let mut content = Vec::with_capacity(4_096);
+        self.disk
+            .open_read(&self.path(pid, name))?
+            .read_to_end(&mut content)?;
+        Ok(content)
     }
 
     /// Checks that `/proc` belongs to the agent's PID namespace, which is the namespace that socket peer PIDs refer to.
@@ -169,22 +181,29 @@ fn malformed(name: &str) -> io::Error {
 impl ProcessInfo for OsProcessInfo {
     fn ids(&self, pid: u32) -> io::Result<ProcessIds> {
         self.check_namespace()?;
-        let text = self.disk.read(&self.path(pid, "status"))?;
+        let text = self.read(pid, "status")?;
         parse_status(&text).ok_or_else(|| malformed("status"))
     }
 
     fn started_at(&self, pid: u32) -> io::Result<u64> {
-        let text = self.disk.read(&self.path(pid, "stat"))?;
+        let text = self.read(pid, "stat")?;
         let (_, started_at) =
             parse_stat(&String::from_utf8_lossy(&text)).ok_or_else(|| malformed("stat"))?;
         Ok(started_at)
     }
 
     fn overflow_ids(&self) -> io::Result<OverflowIds> {
-        Ok(OverflowIds {
+        if self.maps_all_ids.get().is_some() {
+            return Ok(OverflowIds::default());
+        }
+        let ids = OverflowIds {
             uid: self.shared_id("self/uid_map", "sys/kernel/overflowuid")?,
             gid: self.shared_id("self/gid_map", "sys/kernel/overflowgid")?,
-        })
+        };
+        if ids == OverflowIds::default() {
+            let _ = self.maps_all_ids.set(());
+        }
+        Ok(ids)
     }
 
     fn executable(&self, pid: u32) -> io::Result<Executable> {
@@ -221,7 +240,7 @@ impl ProcessInfo for OsProcessInfo {
     fn control_groups(&self, pid: Option<u32>) -> io::Result<ControlGroups> {
         self.check_namespace()?;
         let pid = pid.unwrap_or_else(std::process::id);
-        let text = self.disk.read(&self.path(pid, "cgroup"))?;
+        let text = self.read(pid, "cgroup")?;
         Ok(ControlGroups::parse(&text))
     }
 }
@@ -328,8 +347,8 @@ mod tests {
         }
         let disk = mintmark_runtime::Host::os().disk;
         let proc = OsProcessInfo {
-            disk,
             root: root.path().to_owned(),
+            ..OsProcessInfo::new(disk)
         };
         (root, proc)
     }
