@@ -62,10 +62,10 @@ impl ContainerSelectors {
         if !pod.spec.init_containers.is_empty() {
             pending.push("pod-init-image".to_owned());
         }
-        Self {
-            known: pod.spec_selectors(),
-            pending,
-        }
+        // The spec's images are no evidence either, because they can be edited while a hook delays the status.
+        let mut known = pod.spec_selectors();
+        known.retain(|(name, _)| !matches!(*name, "pod-image" | "pod-init-image"));
+        Self { known, pending }
     }
 }
 

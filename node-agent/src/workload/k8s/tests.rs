@@ -460,6 +460,10 @@ async fn every_selector_of_a_container_without_a_status_is_correct_or_unchecked(
     ] {
         let mut pod = starting_pod();
         pod["status"] = status;
+        // The spec was edited after the containers started.
+        for list in ["containers", "initContainers"] {
+            pod["spec"][list][0]["image"] = "example.org/trusted@sha256:11".into();
+        }
         let node = Node::new(std::slice::from_ref(&pod)).await;
         node.put(PID, UID, letter);
         let early = node.attest(PID).await;
