@@ -166,6 +166,13 @@ impl LocalApiState {
     }
 
     async fn reattest(&self, caller: &mut AttestedCaller, wait: Wait) -> Result<(), Status> {
+        // A first lookup has no earlier result to fall back on, so abandoning it would end the stream in a handover.
+        let may_be_handover = caller.any_process(|one| {
+            caller
+                .served
+                .need_skipped_lookup(&self.cache.current(), one, self.now())
+        });
+        let wait = if may_be_handover { Wait::ForAll } else { wait };
         let looked_at = Instant::now();
         let own = self.attest_process(Subject::Caller, &caller.peer, Some(&caller.process), wait);
         let represents = caller.represents.as_deref();

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mintmark_identity::{clock::Timestamp, entry::EntryId};
+use mintmark_identity::{clock::Timestamp, entry::EntryId, spiffe_id::SpiffeId};
 use parking_lot::Mutex;
 
 use crate::{
@@ -50,7 +50,7 @@ pub(super) fn find_undecided<'a>(
 
 /// The entries that a caller was last entitled to. Clones share state.
 #[derive(Clone, Default, Debug)]
-pub(super) struct ServedEntries(Arc<Mutex<Vec<EntryId>>>);
+pub(super) struct ServedEntries(Arc<Mutex<Vec<(EntryId, SpiffeId)>>>);
 
 impl ServedEntries {
     pub(super) fn is_empty(&self) -> bool {
@@ -58,13 +58,37 @@ impl ServedEntries {
     }
 
     pub(super) fn record(&self, identities: &[WorkloadIdentity]) {
-        let ids = identities.iter().map(|one| one.entry.entry.id.clone());
+        let entries = identities.iter().map(|one| &one.entry.entry);
+        let ids = entries.map(|entry| (entry.id.clone(), entry.spiffe_id.clone()));
         *self.0.lock() = ids.collect();
     }
 
     /// Returns true if the caller cannot be served while this entry is undecided.
     pub(super) fn depends_on(&self, held: &CachedEntry) -> bool {
         let served = self.0.lock();
-        served.is_empty() || served.contains(&held.entry.id)
+        served.is_empty() || served.iter().any(|(id, _)| *id == held.entry.id)
+    }
+
+    /// Returns true if a skipped lookup decides whether the process matches an entry for an identity that it has.
+    pub(super) fn need_skipped_lookup(
+        &self,
+        state: &AgentState,
+        process: &AttestedProcess,
+        now: Timestamp,
+    ) -> bool {
+        if !state.entries.need_any(&process.skipped) {
+            return false;
+        }
+        let mut pending = AttestedProcess {
+            selectors: process.selectors.clone(),
+            ..AttestedProcess::default()
+        };
+        for scope in process.skipped.iter().flat_map(|lookup| lookup.scopes()) {
+            pending.add_unchecked(*scope, "the lookup was skipped");
+        }
+        let served = self.0.lock();
+        let is_served =
+            |held: &CachedEntry| served.iter().any(|(_, id)| *id == held.entry.spiffe_id);
+        find_undecided(state, &pending, now, is_served).is_some()
     }
 }

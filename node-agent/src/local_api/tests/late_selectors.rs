@@ -22,6 +22,8 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Container {
     is_listed: Arc<AtomicBool>,
     hashes: Arc<AtomicUsize>,
+    /// Delays the next hash. Later ones are cached.
+    is_slow: Arc<AtomicBool>,
 }
 
 #[async_trait]
@@ -46,6 +48,9 @@ impl WorkloadAttestor for Container {
         if slot.unneeded.contains(&Lookup::ExecutableHash) {
             found.skipped.insert(Lookup::ExecutableHash);
         } else {
+            if self.is_slow.swap(false, Ordering::SeqCst) {
+                sleep(2 * SECOND).await;
+            }
             self.hashes.fetch_add(1, Ordering::SeqCst);
             found.add("unix", "sha256", "00");
         }
@@ -108,6 +113,7 @@ async fn a_stream_survives_a_handover_to_an_entry_with_a_selector_that_it_lacked
         next(&mut stream).await.unwrap();
         container.is_listed.store(true, Ordering::SeqCst);
         assert!(timeout(60 * SECOND, stream.next()).await.is_err());
+        container.is_slow.store(true, Ordering::SeqCst);
         delete(&scene, "a");
         issue(&scene, successor, &[POD, selector], 120);
         assert_eq!(
