@@ -4,7 +4,11 @@
 //! A process outside any pod gets no selectors, and the kubelet is not queried. The process's cgroups name its pod and
 //! container. The pod's selectors do not wait for the container's status, which the kubelet can report minutes later.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use mintmark_k8s::KubernetesEndpoint;
@@ -21,7 +25,7 @@ use super::{
         AttestError, AttestationSlot, AttestedPod, AttestedProcess, AttestorDependency,
         ContainerName, DependencyProblem, PodNotAttested, PodReference, WorkloadAttestor,
     },
-    control_groups::PodContainer,
+    control_groups::{ControlGroups, PodContainer},
     procfs::ProcessInfo,
 };
 
@@ -40,6 +44,7 @@ const KUBELET_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct K8sAttestor {
     disk: Arc<dyn Disk>,
     process_info: Arc<dyn ProcessInfo>,
+    agent_cgroups: Arc<OnceLock<ControlGroups>>,
     kubelet: KubeletClient,
 }
 
@@ -64,15 +69,22 @@ impl K8sAttestor {
         Self {
             disk: Arc::clone(&host.disk),
             process_info,
+            agent_cgroups: Arc::default(),
             kubelet: KubeletClient::new(host.clone(), kubelet),
         }
     }
 
     async fn place(&self, pid: u32) -> Result<Option<PodContainer>, AttestError> {
         let proc = Arc::clone(&self.process_info);
+        let agent_cgroups = Arc::clone(&self.agent_cgroups);
         let look = move || {
-            let agent = proc.control_groups(None)?;
-            let place = proc.control_groups(Some(pid))?.pod_container(&agent);
+            let agent = if let Some(known) = agent_cgroups.get() {
+                known
+            } else {
+                let read = proc.control_groups(None)?;
+                agent_cgroups.get_or_init(|| read)
+            };
+            let place = proc.control_groups(Some(pid))?.pod_container(agent);
             place.map_err(io::Error::other)
         };
         let place = self.disk.run(look).await.and_then(|place| place);

@@ -123,6 +123,8 @@ pub struct OsProcessInfo {
     root: PathBuf,
     /// Set once the agent's ID maps are known to be complete. The kernel lets them be written only once.
     maps_all_ids: OnceLock<()>,
+    /// Set once `/proc` is known to belong to the agent's PID namespace, which a process cannot leave.
+    is_own_namespace: OnceLock<()>,
 }
 
 impl OsProcessInfo {
@@ -132,6 +134,7 @@ impl OsProcessInfo {
             disk,
             root: PathBuf::from("/proc"),
             maps_all_ids: OnceLock::new(),
+            is_own_namespace: OnceLock::new(),
         }
     }
 
@@ -150,10 +153,14 @@ impl OsProcessInfo {
 
     /// Checks that `/proc` belongs to the agent's PID namespace, which is the namespace that socket peer PIDs refer to.
     fn check_namespace(&self) -> io::Result<()> {
-        let own = readlink(&self.root.join("self"));
-        if own.is_ok_and(|own| own != *std::process::id().to_string()) {
-            let text = "the agent's /proc belongs to a different PID namespace than the agent";
-            return Err(io::Error::other(text));
+        if self.is_own_namespace.get().is_none()
+            && let Ok(own) = readlink(&self.root.join("self"))
+        {
+            if own != *std::process::id().to_string() {
+                let text = "the agent's /proc belongs to a different PID namespace than the agent";
+                return Err(io::Error::other(text));
+            }
+            let _ = self.is_own_namespace.set(());
         }
         Ok(())
     }
