@@ -49,13 +49,14 @@ impl ExplainPodArgs {
     /// Selects the named container, falling back to the annotated default and then to the pod's first container.
     fn container<'a>(&self, pod: &'a Pod) -> Result<&'a Container, Failure> {
         let default = pod.metadata.annotations.default_container.as_deref();
-        let (named, mut containers) = (self.container.as_deref(), pod.spec.containers.iter());
-        let found = match named.or(default) {
-            Some(name) => containers.find(|one| one.name == name),
-            None => containers.next(),
+        // Native sidecars are init containers.
+        let containers = || pod.spec.containers.iter().chain(&pod.spec.init_containers);
+        let found = match self.container.as_deref().or(default) {
+            Some(name) => containers().find(|one| one.name == name),
+            None => containers().next(),
         };
         found.ok_or_else(|| {
-            let names: Vec<&str> = pod.spec.containers.iter().map(|one| &*one.name).collect();
+            let names: Vec<&str> = containers().map(|one| &*one.name).collect();
             let what = format!("the pod {} has no such container", pod.metadata.name);
             let next = format!("choose one: {}", names.join(", "));
             Failure::new("MM-3023", Exit::NotFound, what).with_next_step(next)
@@ -259,6 +260,20 @@ mod tests {
         let pod = json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": spec, "status": {"phase": phase}});
         let pod: Pod = serde_json::from_value(pod).unwrap();
         find_obstacle(&pod, &pod.spec.containers[0], agent)
+    }
+
+    #[test]
+    fn a_native_sidecar_can_be_selected_but_is_not_the_default() {
+        let spec = json!({"containers": [{"name": "web"}], "initContainers": [{"name": "proxy"}]});
+        let pod: Pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
+        for (named, expected) in [(None, "web"), (Some("proxy"), "proxy")] {
+            let args = ExplainPodArgs {
+                name: "web".to_owned(),
+                namespace: None,
+                container: named.map(String::from),
+            };
+            assert_eq!(args.container(&pod).unwrap().name, expected);
+        }
     }
 
     #[test]
