@@ -15,7 +15,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::state::v1::KeyRevocation;
 use mintmark_queries::entry_delta::{EntryCursor, EntryDelta, entry_delta};
-use mintmark_queries::privileged_ids::privileged_ids_of_agent;
+use mintmark_queries::privileged_ids::{ids_with_claims_or_subject, privileged_ids_of_agent};
 use mintmark_state::{Event, NAMESAKES_MAX, State, StatePosition};
 
 use super::EVENTS_PER_ROUND;
@@ -36,6 +36,9 @@ pub struct AgentSyncState {
     position: Option<StatePosition>,
     entries_visited: usize,
     has_turn: bool,
+    /// The agent predates claims and subjects, so it withholds them from brokers only if their IDs are privileged.
+    /// Newer agents decide per entry, and still serve other entries with those IDs.
+    ignores_claims: bool,
 }
 
 /// The next message to an agent. Its entries are converted after the state lock is released, so that commands are not
@@ -138,11 +141,22 @@ impl ResumePoint {
 }
 
 impl AgentSyncState {
+    /// Returns the state of a stream that has sent nothing yet.
+    #[must_use]
+    pub fn new(begin: &wire::agent_message::Begin) -> Self {
+        Self {
+            // Release 0.6 added both.
+            ignores_claims: begin.revoked_keys.is_none(),
+            ..Self::default()
+        }
+    }
+
     /// Returns the sync state and the first update for an agent that has received everything up to `resume_from`.
     ///
     /// # Errors
     /// [`AgentAheadError`] if this server has not yet reached the agent's position.
     pub fn resume(
+        self,
         state: &State,
         shared: Arc<SharedUpdate>,
         agent: &SpiffeId,
@@ -155,7 +169,7 @@ impl AgentSyncState {
         let resume_from = resume_from.and_then(|seen| seen.position_in(state));
         let mut told = Self {
             cursor: resume_from.map(|seen| EntryCursor::resumed(seen, now)),
-            ..Self::default()
+            ..self
         };
         let mut news = told.advance(state, shared, agent, now);
         told.position = Some(state.position());
@@ -239,6 +253,7 @@ impl AgentSyncState {
             // The agent will discard everything that this update omits.
             *self = Self {
                 has_turn: self.has_turn,
+                ignores_claims: self.ignores_claims,
                 ..Self::default()
             };
         }
@@ -274,7 +289,10 @@ impl AgentSyncState {
         agent: &SpiffeId,
         now: Timestamp,
     ) -> Option<wire::PrivilegedIds> {
-        let ids = privileged_ids_of_agent(state, &shared.privileged_ids, agent, now);
+        let mut ids = privileged_ids_of_agent(state, &shared.privileged_ids, agent, now);
+        if self.ignores_claims {
+            ids.extend(ids_with_claims_or_subject(state, agent, now));
+        }
         let spiffe_ids = ids.into_iter().map(ToString::to_string).collect();
         let list = Some(wire::PrivilegedIds { spiffe_ids });
         if self.privileged_ids == list {

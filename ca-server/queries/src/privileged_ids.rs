@@ -93,3 +93,16 @@ pub fn privileged_ids_of_agent<'a>(
     let lists = parents.filter_map(|parent| index.by_parent.get(parent));
     lists.flatten().collect()
 }
+
+/// Returns the SPIFFE IDs of the agent's entries that have claims or a subject.
+pub fn ids_with_claims_or_subject<'a>(
+    state: &'a State,
+    agent: &'a SpiffeId,
+    now: Timestamp,
+) -> impl Iterator<Item = &'a SpiffeId> {
+    let parents = state.entry_graph().parents_of(agent, now).into_iter();
+    parents
+        .flat_map(move |parent| state.entry_index().with_claims_or_subject_under(parent))
+        .filter(move |entry| entry.is_live(now))
+        .map(|entry| &entry.spiffe_id)
+}

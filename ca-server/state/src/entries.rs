@@ -59,7 +59,8 @@ pub struct RegistrationEntries {
     /// Entries marked `admin` or `downstream`.
     admin_or_downstream: BTreeSet<EntryId>,
     marked_by_spiffe_id: SortedMultimap<SpiffeId, EntryId>,
-    with_claims_or_subject: BTreeSet<EntryId>,
+    /// Entries with claims or a subject.
+    with_claims_by_parent: SortedMultimap<SpiffeId, EntryId>,
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Entries from custom resources, by Kubernetes cluster.
     by_cluster: SortedMultimap<String, EntryId>,
@@ -271,9 +272,17 @@ impl RegistrationEntries {
     }
 
     pub(crate) fn with_claims_or_subject(&self) -> impl Iterator<Item = &RegistrationEntry> {
-        self.with_claims_or_subject
-            .iter()
-            .filter_map(|id| self.get(id))
+        let pairs = self.with_claims_by_parent.iter_from(None);
+        pairs.filter_map(|(_, id)| self.get(id))
+    }
+
+    /// Returns the children of `parent` that have claims or a subject.
+    pub fn with_claims_or_subject_under<'a>(
+        &'a self,
+        parent: &SpiffeId,
+    ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
+        let ids = self.with_claims_by_parent.get(parent);
+        ids.filter_map(|id| self.get(id))
     }
 
     /// Returns the entries that federate with the given trust domain.
@@ -357,7 +366,7 @@ impl RegistrationEntries {
             self.marked_by_spiffe_id.insert(&entry.spiffe_id, id);
         }
         if entry.has_claims_or_subject() {
-            self.with_claims_or_subject.insert(id.clone());
+            self.with_claims_by_parent.insert(&entry.parent_id, id);
         }
         for domain in &entry.federates_with {
             self.by_federated_domain.insert(domain, id);
@@ -396,7 +405,7 @@ impl RegistrationEntries {
             self.by_cluster.remove(&cluster.to_owned(), id);
         }
         self.admin_or_downstream.remove(id);
-        self.with_claims_or_subject.remove(id);
+        self.with_claims_by_parent.remove(&old.parent_id, id);
         self.marked_by_spiffe_id.remove(&old.spiffe_id, id);
         for domain in &old.federates_with {
             self.by_federated_domain.remove(domain, id);

@@ -178,7 +178,8 @@ impl Fleet {
             self.agents[number].position,
         );
         let seen = seen.map(|position| crate::fanout_resume::resume_point(state, position));
-        let opened = AgentSyncState::resume(state, self.shared.get(state), &id, seen, now);
+        let opened =
+            AgentSyncState::default().resume(state, self.shared.get(state), &id, seen, now);
         let (mut stream, news) = opened.unwrap();
         self.visited += stream.take_entries_visited();
         self.agents[number].stream = Some(stream);

@@ -67,14 +67,15 @@ pub fn resume_point(state: &State, position: StatePosition) -> ResumePoint {
 }
 
 fn begin_at(agent: &str, seen: Option<ResumePoint>, cluster: &TestCluster) -> Update {
-    let (_, news) = AgentSyncState::resume(
-        &cluster.state,
-        SharedUpdateCache::default().get(&cluster.state),
-        &test_spiffe_id(agent),
-        seen,
-        cluster.timestamp(),
-    )
-    .unwrap();
+    let (_, news) = AgentSyncState::default()
+        .resume(
+            &cluster.state,
+            SharedUpdateCache::default().get(&cluster.state),
+            &test_spiffe_id(agent),
+            seen,
+            cluster.timestamp(),
+        )
+        .unwrap();
     news.into_wire()
 }
 
@@ -247,8 +248,9 @@ fn fed_14_an_agent_has_the_bundles_that_its_entries_name() {
     let agent = test_spiffe_id(A);
     let now = cluster.timestamp();
     let shared = SharedUpdateCache::default().get(&cluster.state);
-    let (mut stream, _) =
-        AgentSyncState::resume(&cluster.state, shared.clone(), &agent, None, now).unwrap();
+    let (mut stream, _) = AgentSyncState::default()
+        .resume(&cluster.state, shared.clone(), &agent, None, now)
+        .unwrap();
     let mut next = |cluster: &TestCluster| {
         let update = stream.next_update(&cluster.state, shared.clone(), &agent, now);
         update.map(AgentUpdate::into_wire)
@@ -342,5 +344,44 @@ proptest! {
             take(&mut held, &update);
             prop_assert_eq!(&held, &authorized(&cluster, agent), "{} by {:?}", agent, update);
         }
+    }
+}
+
+#[test]
+fn only_older_agents_are_told_to_withhold_ids_with_claims_from_brokers() {
+    use mintmark_proto::mintmark::agent::v1::agent_message::{Begin, RevokedKeys};
+
+    let with_subject = |id: &str, parent| Entry {
+        subject: "O=Example".into(),
+        ..entry(id, parent, &format!("/{id}"), &["unix:uid:1"])
+    };
+    let listed = |update: AgentUpdate| {
+        update
+            .into_wire()
+            .privileged_ids
+            .unwrap_or_default()
+            .spiffe_ids
+    };
+    let (a, b) = (spiffe_id_text("/a"), spiffe_id_text("/b"));
+    for (revoked_keys, expected) in [
+        (None, [vec![a.clone()], vec![a, b]]),
+        (Some(RevokedKeys::default()), [vec![], vec![]]),
+    ] {
+        let mut cluster = TestCluster::with_governance();
+        cluster.join(A, &["node:a"]);
+        cluster.create(with_subject("a", A));
+        cluster.create(with_subject("elsewhere", "/other-nodes"));
+        let (agent, now) = (test_spiffe_id(A), cluster.timestamp());
+        let shared = SharedUpdateCache::default().get(&cluster.state);
+        let stream = AgentSyncState::new(&Begin {
+            revoked_keys,
+            ..Begin::default()
+        });
+        let (mut stream, first) = stream
+            .resume(&cluster.state, shared.clone(), &agent, None, now)
+            .unwrap();
+        cluster.create(with_subject("b", A));
+        let next = stream.next_update(&cluster.state, shared, &agent, now);
+        assert_eq!([first, next.unwrap()].map(listed), expected);
     }
 }

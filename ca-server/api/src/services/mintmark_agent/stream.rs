@@ -139,7 +139,8 @@ impl Session {
         let resume = |state: &State, now| {
             let shared = session.push_streams.shared_update(state);
             let agent = &session.agent.id;
-            turn.run_timed(|| AgentSyncState::resume(state, shared, agent, resume_from, now))
+            let sync = AgentSyncState::new(&session.begin);
+            turn.run_timed(|| sync.resume(state, shared, agent, resume_from, now))
         };
         let opened = session.stream_caller.read(&session.guard, resume).await;
         drop(turn);
