@@ -793,6 +793,39 @@ fn a_confirmed_restore_withdraws_only_the_authorities_that_were_approved() {
 }
 
 #[test]
+fn a_confirmed_restore_narrows_an_entry_only_without_its_claims_and_subject() {
+    use crate::privilege::update;
+
+    let mut place = Place::new(needs(1));
+    let plain = entry("web", "/nodes", "/web", &["unix:uid:1"]);
+    let with = |jwt_claims: &str, subject: &str| Entry {
+        jwt_claims: jwt_claims.into(),
+        subject: subject.into(),
+        ..plain.clone()
+    };
+    place.cluster.create(with(r#"{"a":1}"#, "O=a"));
+    let action = Some(Allowed::ConfirmRestore(ConfirmRestore {
+        epoch: 2,
+        denials_sha256: sha256_of_text("web"),
+        denials: 1,
+        authorities: Vec::new(),
+    }));
+    place.ask(ALICE, 1, Body::AllowOnce(AllowOnce { action }));
+    place.approve(BOB, 1);
+    let approved = Actor {
+        approved_request: id_from_byte(1),
+        ..place.actor(ALICE)
+    };
+    for kept in [with(r#"{"a":1}"#, ""), with("", "O=a")] {
+        place
+            .cluster
+            .refuse(approved.clone(), update(kept), Refusal::Conflict);
+    }
+    place.cluster.accept(approved, update(plain));
+    assert_eq!(place.request(1).state(), RequestState::Approved);
+}
+
+#[test]
 fn emergencies_that_nobody_confirms_are_bounded() {
     let mut place = Place::new(needs(1));
     let alice = place.actor(ALICE);

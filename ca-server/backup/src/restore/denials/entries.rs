@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mintmark_identity::entry::{EntryId, FixedClaims, FixedSubject, RegistrationEntry};
+use mintmark_identity::entry::{EntryId, FixedClaims, FixedSubject, KeyType, RegistrationEntry};
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, EntryChange, Leaf};
@@ -45,27 +45,38 @@ pub(super) fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayS
         None => DenialReplayStep::withdraw(Some(deletion)),
         Some(narrowed) if narrowed == *old => DenialReplayStep::LIST_ONLY,
         Some(narrowed) => {
-            // The state may lack an authority for the new key type, which is no reason to delete the entry.
-            let fallback = RegistrationEntry {
-                key_type: old.key_type,
-                ..narrowed.clone()
-            };
-            let mut attempts = vec![narrowing(&narrowed)];
-            if fallback != narrowed && !fallback.require_post_quantum {
-                attempts.push(narrowing(&fallback));
-            }
-            // The approval of a remote confirmation does not cover claims, but the entry can stay without them.
-            if narrowed.has_claims_or_subject() {
-                attempts.push(narrowing(&RegistrationEntry {
-                    jwt_claims: FixedClaims::default(),
-                    subject: FixedSubject::default(),
-                    ..narrowed
-                }));
-            }
+            let versions = with_fallbacks(narrowed, old.key_type);
+            let mut attempts: Vec<_> = versions.iter().map(narrowing).collect();
             attempts.push((Remedy::Withdrawn, deletion));
             DenialReplayStep::NeedsOperator(attempts)
         }
     }
+}
+
+/// Returns the versions of a narrowed entry to try, in order, before deleting it.
+pub(super) fn with_fallbacks(
+    narrowed: RegistrationEntry,
+    old_key_type: KeyType,
+) -> Vec<RegistrationEntry> {
+    let mut versions = vec![narrowed.clone()];
+    // The state may lack an authority for the new key type.
+    if narrowed.key_type != old_key_type && !narrowed.require_post_quantum {
+        versions.push(RegistrationEntry {
+            key_type: old_key_type,
+            ..narrowed
+        });
+    }
+    // The approval of a remote confirmation does not cover claims or a subject.
+    let plain: Vec<_> = versions
+        .iter()
+        .filter(|entry| entry.has_claims_or_subject())
+        .map(|entry| RegistrationEntry {
+            jwt_claims: FixedClaims::default(),
+            subject: FixedSubject::default(),
+            ..entry.clone()
+        })
+        .collect();
+    [versions, plain].concat()
 }
 
 fn narrowing(entry: &RegistrationEntry) -> (Remedy, Body) {
@@ -166,8 +177,9 @@ fn intersection(
         // The former owner's files no longer declare a moved entry, and would prune it.
         owner: new.owner.clone(),
         jwt_claims: old.jwt_claims.intersection(&new.jwt_claims),
-        // A part of a subject is another name, which may belong to another database user.
-        subject: if old.subject == new.subject {
+        // A part of a subject is another name, which may belong to another database user. The first DNS name is the
+        // subject's common name.
+        subject: if old.subject == new.subject && old.dns_names.first() == new.dns_names.first() {
             old.subject.clone()
         } else {
             FixedSubject::default()

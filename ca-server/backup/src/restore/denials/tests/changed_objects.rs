@@ -3,7 +3,7 @@
 use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::bundle::{Bundle, BundleCertificate};
 use mintmark_identity::entropy::SeededEntropy;
-use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::entry::{KeyType, RegistrationEntry};
 use mintmark_identity::svid::x509::authority::post_quantum_authority;
 use mintmark_identity::svid::x509::{CaSubject, Serial};
 use mintmark_identity::trust_domain::TrustDomain;
@@ -20,6 +20,7 @@ use mintmark_proto::mintmark::state::v1::{
 };
 
 use super::*;
+use crate::restore::denials::entries::with_fallbacks;
 use crate::restore::denials::rules::LOCKDOWN_POLICY;
 use mintmark_state::{APPROVALS_MAX, FORMAT_POST_QUANTUM, authority_validity};
 
@@ -377,6 +378,41 @@ fn only_unchanged_claims_and_subjects_survive() {
         assert_eq!(left.subject.to_string(), expected);
         assert_eq!(remedies(&manual), [Remedy::Narrowed]);
     }
+}
+
+#[test]
+fn a_subject_is_never_combined_with_another_common_name() {
+    let mut entry = Entry {
+        subject: "O=a".into(),
+        ..web()
+    };
+    let mut old = cluster_in(mintmark_state::FORMAT_NEWEST);
+    old.create(entry.clone());
+    let mut now = old.clone();
+    entry.dns_names[0] = "c.example.org".into();
+    update(&mut now, entry);
+    let left = stored_web(&restore(&old, &now).0).unwrap();
+    assert_eq!(left.dns_names, ["b.example.org"]);
+    assert!(left.subject.is_empty());
+}
+
+#[test]
+fn each_key_type_is_also_tried_without_claims_and_subject() {
+    let (old, new) = (KeyType::default(), KeyType::MlDsa65);
+    let narrowed = RegistrationEntry {
+        key_type: new,
+        jwt_claims: r#"{"a":1}"#.parse().unwrap(),
+        subject: "O=a".parse().unwrap(),
+        ..RegistrationEntry::try_from(&web()).unwrap()
+    };
+    let tried: Vec<_> = with_fallbacks(narrowed, old)
+        .iter()
+        .map(|entry| (entry.key_type, entry.has_claims_or_subject()))
+        .collect();
+    assert_eq!(
+        tried,
+        [(new, true), (old, true), (new, false), (old, false)]
+    );
 }
 
 #[test]
