@@ -37,7 +37,17 @@ fn link(page: &str, prefix: &str) -> String {
 #[test]
 fn the_overview_summarizes_the_cluster_and_leads_to_agents_and_entries() {
     let dev = DevCluster::start(&[]);
-    let (_, entry) = dev.register("shop/web", &["--expires-at", "8h", "--hint", "<b>web</b>"]);
+    let (_, entry) = dev.register(
+        "shop/web",
+        &[
+            "--expires-at",
+            "8h",
+            "--hint",
+            "<b>web</b>",
+            "--subject=O=<b>Shop",
+            "--jwt-claim=team=<b>payments",
+        ],
+    );
     let ui = UiPage::open(dev.command(&["ui"]));
 
     let overview = page_with(&ui, "", "Healthy");
@@ -81,6 +91,9 @@ fn the_overview_summarizes_the_cluster_and_leads_to_agents_and_entries() {
     let entry_link = link(&agent, &format!("entry?id={entry}"));
     let entry = page_with(&ui, &entry_link, "entry.create");
     assert_eq!(link(&entry, "agent?id="), agent_link);
+    for text in ["O=&lt;b&gt;Shop", "JWT claims", "&lt;b&gt;payments"] {
+        assert!(entry.contains(text), "{text}: {entry}");
+    }
     for page in [agent, entry] {
         assert!(
             page.contains("&lt;b&gt;web") && !page.contains("<b>"),
