@@ -114,7 +114,11 @@ impl EntryReconciler {
             timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
         let (mut is_checked, mut has_new_list) = (false, false);
-        while !view.cluster_spiffe_ids.has_initial_list || view.needs_services() == with_services {
+        // An invalid resource needs no services, but a restart would forget its previous selectors.
+        while !view.cluster_spiffe_ids.has_initial_list
+            || view.needs_services() == with_services
+            || (with_services && !view.previous_selections.is_empty())
+        {
             tokio::select! {
                 Some(change) = changes.next() => {
                     let more = std::iter::from_fn(|| changes.next().now_or_never().flatten());

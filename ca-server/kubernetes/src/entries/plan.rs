@@ -2,7 +2,7 @@
 //!
 //! - An identity keeps its entry when another resource takes it over, and with it its SVID and its rank.
 //! - A resource that cannot produce an entry keeps the one that it has.
-//! - A plan depends only on the objects and the stored entries, so a new leader reaches the same one.
+//! - A plan depends only on the candidates and the stored entries, so a new leader can continue it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

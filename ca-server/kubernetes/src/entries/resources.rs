@@ -47,6 +47,20 @@ pub struct PodSelection {
     pub pod_selector: LabelSelector,
 }
 
+impl PodSelection {
+    /// Returns `None` if the answer depends on a namespace that is unknown.
+    pub fn matches(
+        &self,
+        pod: &ObjectMetadata,
+        namespace: Option<&ObjectMetadata>,
+    ) -> Option<bool> {
+        Some(
+            self.pod_selector.matches(&pod.labels)
+                && self.namespace_selector.matches(&namespace?.labels),
+        )
+    }
+}
+
 /// Renders the entry of a selected pod.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PodEntryRule {
@@ -175,6 +189,17 @@ impl From<Value> for ClusterSpiffeId {
 }
 
 impl ClusterSpiffeId {
+    /// Returns true if the spec cannot produce an entry, whatever the pod.
+    pub fn is_invalid(&self, settings: &EntrySettings) -> bool {
+        match &self.rule {
+            Ok(rule) => {
+                (rule.properties.admin || rule.properties.downstream)
+                    && settings.needs_allow_roles()
+            }
+            Err(_) => !self.is_of_other_class,
+        }
+    }
+
     /// Disables the resource if it belongs to another class.
     pub fn check_class(&mut self, settings: &EntrySettings) {
         match settings.check_class(&self.class_name) {

@@ -88,6 +88,11 @@ impl RawEntrySettings {
 }
 
 impl EntrySettings {
+    /// Returns true if `allow_roles` is what prevents admin and downstream entries. Connected clusters ignore it.
+    pub(super) const fn needs_allow_roles(&self) -> bool {
+        !self.allow_roles && self.assignment.is_none()
+    }
+
     /// Returns the settings for a connected cluster that is not defined in the configuration file.
     #[must_use]
     pub fn of_connected(cluster: &Cluster) -> Self {

@@ -601,3 +601,25 @@ async fn the_entry_of_a_rejected_resource_follows_a_node_that_registers_again() 
         [before.replace("node-uid", "new-uid")]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_edit_does_not_narrow_but_a_removed_label_still_withdraws() {
+    let cluster = cluster(RawEntrySettings::default()).await;
+    let selector = json!({"matchLabels": {"backend": "true"}});
+    put_istio_style(
+        &cluster,
+        "shop",
+        json!({"namespaceSelector": selector, "autoPopulateDNSNames": true}),
+    );
+    assert_eq!(settled_paths(&cluster).await.len(), 1);
+    for mut spec in [json!({"ttl": "soon"}), json!({"admin": true})] {
+        spec["podSelector"] = json!({"matchLabels": {"app": "other"}});
+        put_istio_style(&cluster, "shop", spec);
+        tokio::time::sleep(CONFIRMATION_DELAY).await;
+        assert_eq!(settled_paths(&cluster).await.len(), 1);
+    }
+    cluster
+        .objects
+        .put("/api/v1/namespaces/shop", json!({"metadata": {}}));
+    assert_eq!(settled_paths(&cluster).await, [""; 0]);
+}

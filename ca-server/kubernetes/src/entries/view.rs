@@ -2,7 +2,7 @@
 //!
 //! The view must not be acted on until every kind has been listed once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::entry_ids::EntryGroup;
 use super::object_map::ObjectMap;
 use super::plan::{Candidate, DesiredEntries, EntryOutcome};
-use super::resources::{ClusterSpiffeId, ClusterStaticEntry};
+use super::resources::{ClusterSpiffeId, ClusterStaticEntry, PodSelection};
 use super::settings::EntrySettings;
 use super::watched_objects::{Namespace, PodOrNode, ServicePods};
 use crate::settings::ClusterName;
@@ -62,6 +62,8 @@ pub struct KubernetesView {
     pub nodes: ObjectMap<PodOrNode>,
     pub pods: ObjectMap<PodOrNode>,
     services: ObjectMap<ServicePods>,
+    /// The selectors that invalid resources had before their edit, by UID.
+    pub previous_selections: BTreeMap<String, PodSelection>,
     /// Groups whose entries need to be reconciled.
     pub dirty_groups: BTreeSet<EntryGroup>,
     /// Nodes whose UID may differ from the one that their agent attested with.
@@ -81,6 +83,7 @@ impl KubernetesView {
             nodes: ObjectMap::default(),
             pods: ObjectMap::default(),
             services: ObjectMap::default(),
+            previous_selections: BTreeMap::new(),
             dirty_groups: BTreeSet::new(),
             dirty_node_names: BTreeSet::new(),
         }
@@ -120,6 +123,14 @@ impl KubernetesView {
                     .update(change, |one| &one.metadata.uid);
                 if !changed.is_empty() {
                     self.mark_pods(|_| true);
+                }
+                for (uid, before) in changed {
+                    let now = self.cluster_spiffe_ids.get(&uid);
+                    if !now.is_some_and(|one| one.is_invalid(&self.settings)) {
+                        self.previous_selections.remove(&uid);
+                    } else if let Some(selection) = before.and_then(|one| one.selection) {
+                        self.previous_selections.entry(uid).or_insert(selection);
+                    }
                 }
             }
             ViewChange::StaticEntries(mut change) => {
@@ -216,21 +227,25 @@ impl KubernetesView {
     }
 
     /// Returns the resources that select a pod, oldest first and fallbacks last. If a selector cannot be evaluated, its
-    /// resource keeps the pods that it has.
+    /// resource keeps the pods that it has. After an invalid edit, it also keeps those that its previous selectors match.
     fn resources_for(
         &self,
         pod: &ObjectMetadata,
         holders: &BTreeSet<String>,
     ) -> Vec<&ClusterSpiffeId> {
-        let namespace = self.namespaces.get(&pod.namespace);
+        let namespace = self.namespaces.get(&pod.namespace).map(|one| &one.metadata);
+        let selects = |selection: &PodSelection| selection.matches(pod, namespace);
         let resources = self.cluster_spiffe_ids.values();
         let mut resources: Vec<_> = resources
-            .filter(|one| match (&one.selection, namespace) {
-                (Some(selection), _) if !selection.pod_selector.matches(&pod.labels) => false,
-                (Some(selection), Some(namespace)) => selection
-                    .namespace_selector
-                    .matches(&namespace.metadata.labels),
-                _ => !one.is_of_other_class && holders.contains(&one.metadata.uid),
+            .filter(|one| {
+                let is_holder = !one.is_of_other_class && holders.contains(&one.metadata.uid);
+                let previous = self.previous_selections.get(&one.metadata.uid);
+                one.selection
+                    .as_ref()
+                    .and_then(selects)
+                    .unwrap_or(is_holder)
+                    || (is_holder
+                        && previous.is_some_and(|previous| selects(previous) != Some(false)))
             })
             .collect();
         resources.sort_by_key(|one| (one.is_fallback, &one.metadata.creation_timestamp));
@@ -313,10 +328,7 @@ impl KubernetesView {
     }
 
     fn checked(&self, entry: RegistrationEntry) -> Result<RegistrationEntry, String> {
-        if (entry.admin || entry.downstream)
-            && !self.settings.allow_roles
-            && self.settings.assignment.is_none()
-        {
+        if (entry.admin || entry.downstream) && self.settings.needs_allow_roles() {
             return Err(
                 "admin and downstream are disabled: set kubernetes.entries.allow_roles on the servers"
                     .to_owned(),

@@ -31,9 +31,22 @@ struct Resource {
     namespace_label: Option<u64>,
     identity: u64,
     defect: Option<Defect>,
+    /// The selection before an invalid edit that the current leader has seen.
+    previous_selection: Option<Selection>,
 }
 
+/// The labels that a pod and its namespace must have.
+type Selection = (Option<u64>, Option<u64>);
+
 impl Resource {
+    fn selection(&self) -> Option<Selection> {
+        (self.defect != Some(Defect::Selector)).then_some((self.pod_label, self.namespace_label))
+    }
+
+    fn depends_on_leader(&self) -> bool {
+        self.previous_selection.is_some() && self.previous_selection != self.selection()
+    }
+
     fn path(&self) -> String {
         format!("/id{}", self.identity)
     }
@@ -154,6 +167,9 @@ impl Editor<'_> {
             (IDS, &mut self.model.spiffe_ids, draw(4))
         };
         let path = format!("{collection}/r{number}");
+        let previous = resources
+            .get(&number)
+            .and_then(|one| one.previous_selection.or(one.selection()));
         let mut resource = match resources.remove(&number) {
             Some(_) if draw(3) == 0 => return self.cluster.objects.delete(&path),
             Some(resource) => resource,
@@ -177,6 +193,11 @@ impl Editor<'_> {
             Defect::Selector,
         ];
         resource.defect = defects.get(usize::try_from(draw(16)).unwrap()).copied();
+        let is_invalid = matches!(
+            resource.defect,
+            Some(Defect::Syntax | Defect::Admin | Defect::Selector)
+        );
+        resource.previous_selection = previous.filter(|_| is_invalid);
         self.cluster.objects.put(&path, resource.to_object());
         resources.insert(number, resource);
     }
@@ -209,14 +230,14 @@ impl Expectation {
         for (number, (uid, label)) in &model.pods {
             let workload = format!("k8s:pod-uid:{uid}");
             let namespace_label = model.namespace_labels[&(number % 2)];
+            let selects = |(pod, namespace): Selection| {
+                pod.is_none_or(|wanted| wanted == *label)
+                    && namespace.is_none_or(|wanted| wanted == namespace_label)
+            };
             let selecting = model.spiffe_ids.values().filter(|one| {
-                if one.defect == Some(Defect::Selector) {
-                    return before.contains_key(&(workload.clone(), one.uid));
-                }
-                one.pod_label.is_none_or(|wanted| wanted == *label)
-                    && one
-                        .namespace_label
-                        .is_none_or(|wanted| wanted == namespace_label)
+                let is_holder = before.contains_key(&(workload.clone(), one.uid));
+                one.selection().map_or(is_holder, selects)
+                    || (is_holder && one.previous_selection.is_some_and(selects))
             });
             let has_node = model.node_uids.contains_key(&(number / 2));
             expected.add(&workload, selecting.collect(), has_node, before);
@@ -336,9 +357,17 @@ async fn run_seed(seed: u64) {
         } else if fault == 1 {
             leader.abort();
             (0..4).for_each(|_| editor.edit());
+            for resource in editor.model.spiffe_ids.values_mut() {
+                resource.previous_selection = None;
+            }
             leader = elect();
         }
-        let mut interrupts_leader = fault == 2 || fault == 3;
+        let mut interrupts_leader = (2..5).contains(&fault)
+            && !editor
+                .model
+                .spiffe_ids
+                .values()
+                .any(Resource::depends_on_leader);
         let expected = Expectation::new(&editor.model, &grants);
         kept.retain(|identity, _| expected.keeps(identity, &grants));
         let context = format!(
