@@ -179,7 +179,7 @@ impl State {
         }
         let selectors = node_selectors(body)?;
         if let Some(banned) = self.banned_predecessor(&agent, &selectors) {
-            return Err(CommandRefusal::agent_banned(banned));
+            return Err(CommandRefusal::node_name_banned(banned));
         }
         let name = machine_name(&agent, &body.instance, &selectors);
         match self

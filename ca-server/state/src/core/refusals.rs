@@ -466,6 +466,9 @@ refusals! {
     427 AlreadyExists tpm_has_other_name(hash)
         "TPM {hash} has another name. To rename it, run `mintmark tpm delete {hash}` first, which evicts its agent";
     428 Limit tpm_enrolments_full(limit) "at most {limit} TPMs can be enrolled; delete those of retired machines";
+    429 Banned node_name_banned(agent)
+        "this Kubernetes node has the same name as the node of {agent}, which is banned. If this is another machine, \
+         run `mintmark agent delete {agent}`, and restart this node's agent";
 
     // Connected Kubernetes clusters.
     440 NotFound no_connected_cluster(name)

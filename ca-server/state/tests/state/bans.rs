@@ -253,7 +253,15 @@ fn a_ban_stays_when_its_kubernetes_node_registers_again() {
     };
     join(&mut cluster, &first);
     ban(&mut cluster, &first);
-    assert_eq!(attest(&mut cluster, &second), Refusal::Banned);
+    let body = Body::AttestNode(second.clone());
+    let detail = cluster
+        .refuse(unidentified_actor(), body, Refusal::Banned)
+        .detail;
+    let command = format!("`mintmark agent delete {}`", first.agent_id);
+    assert!(
+        detail.contains("same name") && detail.contains(&command),
+        "{detail}"
+    );
     assert!(!has_entry(&cluster));
     join(&mut cluster, &kubernetes_node("east", "other", "n3"));
     join(&mut cluster, &kubernetes_node("west", "worker", "n4"));
