@@ -64,6 +64,8 @@ pub struct RegistrationEntries {
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Entries from custom resources, by Kubernetes cluster.
     by_cluster: SortedMultimap<String, EntryId>,
+    /// Those that belong to no pod.
+    static_by_cluster: SortedMultimap<String, EntryId>,
     /// The highest revision of any deleted entry.
     deleted_revision_max: u64,
 }
@@ -360,6 +362,9 @@ impl RegistrationEntries {
         }
         if let Some(cluster) = crate::cluster_of_entry(id) {
             self.by_cluster.insert(&cluster.to_owned(), id);
+            if id.as_str().split('.').nth(2) == Some(crate::STATIC_ENTRY_MARKER) {
+                self.static_by_cluster.insert(&cluster.to_owned(), id);
+            }
         }
         if entry.admin || entry.downstream {
             self.admin_or_downstream.insert(id.clone());
@@ -403,6 +408,7 @@ impl RegistrationEntries {
         }
         if let Some(cluster) = crate::cluster_of_entry(id) {
             self.by_cluster.remove(&cluster.to_owned(), id);
+            self.static_by_cluster.remove(&cluster.to_owned(), id);
         }
         self.admin_or_downstream.remove(id);
         self.with_claims_by_parent.remove(&old.parent_id, id);
@@ -436,6 +442,13 @@ impl RegistrationEntries {
     /// Omits the entries themselves, which are encoded one at a time.
     pub(crate) fn encode_into(&self, snapshot: &mut Snapshot) {
         snapshot.entry_counter = self.deleted_revision_max;
+    }
+
+    pub(crate) fn static_of_cluster(&self, name: &str) -> Vec<&RegistrationEntry> {
+        self.static_by_cluster
+            .get(&name.to_owned())
+            .filter_map(|id| self.get(id))
+            .collect()
     }
 
     /// Returns the number of entries that a Kubernetes cluster's custom resources manage.
@@ -874,6 +887,12 @@ impl State {
         after: Option<&EntryId>,
     ) -> impl Iterator<Item = &RegistrationEntry> {
         self.entries.iter_after(after)
+    }
+
+    /// Returns the entries of a Kubernetes cluster's `ClusterStaticEntry` resources.
+    #[must_use]
+    pub fn static_entries_of_cluster(&self, name: &str) -> Vec<&RegistrationEntry> {
+        self.entries.static_of_cluster(name)
     }
 
     /// Entries that expire, earliest expiry first.

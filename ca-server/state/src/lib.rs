@@ -123,7 +123,7 @@ pub use governance::sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
 pub use issuance::pods::ScheduledPod;
 pub use issuance::{INTENT_BATCH_MAX, intent_format};
 pub use kubernetes::connected_cluster::{
-    ConnectedCluster, cluster_of_agent, cluster_of_entry, federation_manager,
+    ConnectedCluster, STATIC_ENTRY_MARKER, cluster_of_agent, cluster_of_entry, federation_manager,
 };
 pub use secrets::{SECRETS_MAX, SECRETS_PER_TENANT_MAX};
 

@@ -4,11 +4,9 @@
 //! entry. If another resource has taken the entry over, its UID is in the `owner` field.
 
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_state::{State, cluster_of_entry};
+use mintmark_state::{STATIC_ENTRY_MARKER, State, cluster_of_entry};
 
 use crate::settings::ClusterName;
-
-const STATIC_MARKER: &str = "static";
 
 /// Entries that are reconciled together, because their resources can take them over from each other.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +27,7 @@ impl EntryGroup {
     pub fn entry_id(&self, resource_uid: &str, cluster: &ClusterName) -> Result<EntryId, String> {
         let cluster = cluster.as_str();
         let id = match self {
-            Self::Static => format!("k8s.{resource_uid}.{STATIC_MARKER}.{cluster}"),
+            Self::Static => format!("k8s.{resource_uid}.{STATIC_ENTRY_MARKER}.{cluster}"),
             Self::Pod(uid) => format!("k8s.{uid}.{resource_uid}.{cluster}"),
         };
         EntryId::parse(id).map_err(|error| error.to_string())
@@ -40,9 +38,9 @@ impl EntryGroup {
         state: &'a State,
         cluster: &ClusterName,
     ) -> Vec<&'a RegistrationEntry> {
-        let (prefix, pod_uid) = match self {
-            Self::Static => ("k8s.".to_owned(), None),
-            Self::Pod(uid) => (format!("k8s.{uid}."), Some(uid.as_str())),
+        let prefix = match self {
+            Self::Static => return state.static_entries_of_cluster(cluster.as_str()),
+            Self::Pod(uid) => format!("k8s.{uid}."),
         };
         let after = EntryId::parse(prefix.trim_end_matches('.')).ok();
         state
@@ -50,7 +48,7 @@ impl EntryGroup {
             .map(|entry| &entry.id)
             .skip_while(|id| id.as_str() < prefix.as_str())
             .take_while(|id| id.as_str().starts_with(&prefix))
-            .filter(|id| pod_and_resource(id).is_some_and(|(pod, _)| pod == pod_uid))
+            .filter(|id| pod_and_resource(id).is_some_and(|(pod, _)| pod.is_some()))
             .filter(|id| cluster_of_entry(id) == Some(cluster.as_str()))
             .filter_map(|id| state.entry(id))
             .collect()
@@ -60,7 +58,7 @@ impl EntryGroup {
 fn pod_and_resource(id: &EntryId) -> Option<(Option<&str>, &str)> {
     let mut parts = id.as_str().strip_prefix("k8s.")?.split('.');
     Some(match (parts.next()?, parts.next()?) {
-        (resource, STATIC_MARKER) => (None, resource),
+        (resource, STATIC_ENTRY_MARKER) => (None, resource),
         (pod, resource) => (Some(pod), resource),
     })
 }

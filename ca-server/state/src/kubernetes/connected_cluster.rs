@@ -36,6 +36,9 @@ pub fn cluster_of_entry(id: &EntryId) -> Option<&str> {
     id.as_str().strip_prefix("k8s.")?.splitn(3, '.').nth(2)
 }
 
+/// The third part of the ID of an entry from a `ClusterStaticEntry`.
+pub const STATIC_ENTRY_MARKER: &str = "static";
+
 /// Returns the `managed_by` value for federations created from a cluster's custom resources.
 pub fn federation_manager(cluster: &str) -> String {
     format!("k8s/{cluster}")
