@@ -107,9 +107,14 @@ impl AgentSvidManager {
         };
         let attestor: &dyn NodeAttestor = attestor.as_ref();
         let mut attested = attest_on_any_server(attestor, self, &key).await;
-        // Servers refuse a classical key before they bind the evidence to it.
-        if attested.as_ref().is_err_and(is_classical_key_refused)
-            && self.key_algorithm() == KeyAlgorithm::MlDsa65
+        // Servers refuse a classical key before they bind the evidence to it. If the response to the second request
+        // is lost, single-use evidence stays bound to the ML-DSA key, even after the cluster lifts its requirement.
+        let needs_ml_dsa = |status: &Status| {
+            is_classical_key_refused(status)
+                || is_final(status) && !attestor.can_reattest() && self.store.has_next_ml_dsa_key()
+        };
+        if self.key_algorithm() == KeyAlgorithm::MlDsa65
+            && attested.as_ref().is_err_and(needs_ml_dsa)
         {
             key = self
                 .store

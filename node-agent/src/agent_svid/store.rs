@@ -270,6 +270,12 @@ impl IdentityStore {
         Ok(fresh)
     }
 
+    /// Returns true if an earlier request may have carried an ML-DSA key whose certificate never arrived.
+    pub(super) fn has_next_ml_dsa_key(&self) -> bool {
+        self.read(&self.next_ml_dsa_key)
+            .is_ok_and(|key| key.map(SecretBytes::new).is_some())
+    }
+
     /// Returns the keys that a server may have on record for this agent: the current key, and the next keys, whose
     /// certificates may have been lost in transit.
     ///

@@ -112,6 +112,28 @@ fn an_offline_node_is_listed_and_locked_out_until_it_enrols_again() {
 }
 
 #[test]
+fn a_node_whose_first_svid_was_lost_enrols_after_the_undo() {
+    let (mut cluster, agent) = start("full", "1h");
+    wait_for_agent(&cluster, &agent, true);
+    run(&cluster, REQUIRE);
+    let new = cluster.start_new_agent("agent-2");
+    wait_for_agent(&cluster, &new, true);
+    cluster.kill("agent-2");
+
+    // Leave the files that the node had before the response arrived.
+    let keys = cluster.directory().join("keys/agent-2");
+    let record = cluster.directory().join("data/agent-2/agent.json");
+    std::fs::rename(keys.join("agent.key"), keys.join("agent.next-ml-dsa.key")).unwrap();
+    std::fs::remove_file(&record).unwrap();
+    run(&cluster, UNDO);
+    cluster.start("agent-2");
+    wait_until("the agent saves an SVID", WAIT_MAX, || {
+        record.exists().then_some(())
+    });
+    wait_for_agent(&cluster, &new, true);
+}
+
+#[test]
 fn an_old_agent_serves_its_cache_while_refused_and_returns_after_the_undo() {
     let (mut cluster, agent) = start("full", "1h");
     wait_for_agent(&cluster, &agent, true);
