@@ -161,7 +161,8 @@
 //!
 //! Both are Tower layers, so they also work without the adapters, such as in tonic's `Server::layer`. [`RequireJwtLayer`] verifies
 //! tokens locally, once at the start of each request. [`AttachJwtLayer`] refreshes its token on use, and keeps it while the agent is
-//! unavailable, until it is about to expire. A federated trust domain chooses its own claims, so check `spiffe_id` before you rely on one.
+//! unavailable, until it is about to expire. A request without a cached token waits five seconds for the agent to return.
+//! A federated trust domain chooses its own claims, so check `spiffe_id` before you rely on one.
 //!
 //! # Several identities
 //!

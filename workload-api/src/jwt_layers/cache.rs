@@ -21,6 +21,9 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a request waits if there is no token.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long such a request retries an unavailable agent. It covers a restart, without queuing requests through an outage.
+const RESTART_WAIT: Duration = Duration::from_secs(5);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(super) struct TokenCache {
@@ -68,11 +71,12 @@ impl TokenCache {
         if let Some(token) = self.usable()? {
             return Ok(token);
         }
+        let retry_until = Instant::now() + RESTART_WAIT;
         let fetched = timeout(FETCH_TIMEOUT, async {
             let _fetching = self.fetching.lock().await;
             match self.usable()? {
                 Some(token) => Ok(token),
-                None => self.fetch().await,
+                None => self.fetch_with_retries(retry_until).await,
             }
         });
         fetched
@@ -106,6 +110,19 @@ impl TokenCache {
             .filter(|cached| now < cached.usable_until && is_trusted(cached))
             .map(|cached| CachedToken { bundles, ..cached });
         Ok(slot.as_ref().map(|cached| cached.token.clone()))
+    }
+
+    async fn fetch_with_retries(&self, until: Instant) -> Result<JwtToken, SourceError> {
+        loop {
+            match self.fetch().await {
+                Err(error)
+                    if error.is_retryable()
+                        && !error.is_no_identity()
+                        && Instant::now() < until => {}
+                result => return result,
+            }
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
+        }
     }
 
     async fn fetch(&self) -> Result<JwtToken, SourceError> {

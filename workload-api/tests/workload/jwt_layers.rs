@@ -125,7 +125,22 @@ async fn a_token_is_shared_refreshed_and_kept_through_an_outage_until_it_expires
             200
         );
     }
-    assert_eq!(fixture.header_after(99).await, None);
+    fixture.clock.advance(Duration::from_secs(99));
+    tokio::time::pause();
+    fixture.attach.header_value().await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_request_without_a_cached_token_waits_for_a_restarting_agent() {
+    let fixture = Fixture::start().await;
+    let down = Answer::Failure(Status::unavailable("restarting"));
+    let healthy = fixture.agent.api().jwt.send_replace(down);
+    let mut header = std::pin::pin!(fixture.attach.header_value());
+    tokio::time::timeout(Duration::from_millis(100), &mut header)
+        .await
+        .unwrap_err();
+    fixture.agent.api().jwt.send_replace(healthy);
+    header.await.unwrap();
 }
 
 #[tokio::test]
