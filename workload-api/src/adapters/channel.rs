@@ -47,7 +47,7 @@ impl MutualTls {
         configure: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, Error> {
         let origin = url.parse::<Uri>().ok();
-        let origin = origin.filter(|uri| uri.scheme() == Some(&Scheme::HTTPS));
+        let origin = origin.filter(is_https_origin);
         let origin = origin.ok_or_else(|| Error::Url(url.to_owned()))?;
         // For an `https` endpoint, tonic would add a second layer of TLS.
         let endpoint =
@@ -96,6 +96,15 @@ impl Service<Request<Body>> for Channel {
             }
         })
     }
+}
+
+/// `Uri` treats an invalid port as absent, which would send the calls to port 443.
+fn is_https_origin(uri: &Uri) -> bool {
+    uri.scheme() == Some(&Scheme::HTTPS)
+        && uri.authority().is_some_and(|authority| {
+            let host = authority.host();
+            !host.is_empty() && (authority.port_u16().is_some() || authority.as_str() == host)
+        })
 }
 
 fn is_unprocessed(error: &(dyn StdError + 'static)) -> bool {

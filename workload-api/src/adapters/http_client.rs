@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{Method, Uri};
+use http::{HeaderValue, Method, Uri};
 use http_body::{Frame, SizeHint};
 use hyper::body::{Bytes, Incoming};
 use hyper_util::client::legacy::{self, connect};
@@ -158,7 +158,7 @@ pub struct RequestBuilder {
 }
 
 impl RequestBuilder {
-    /// Applies any method of reqwest's builder, as in `.with(|request| request.query(&[("page", 2)]))`.
+    /// Applies any method of reqwest's builder, as in `.with(|request| request.headers(headers))`.
     pub fn with(
         mut self,
         change: impl FnOnce(reqwest::RequestBuilder) -> reqwest::RequestBuilder,
@@ -177,15 +177,20 @@ impl RequestBuilder {
         self.with(|request| request.body(body))
     }
 
-    /// Sets a JSON body and its content type.
-    pub fn json(self, value: &(impl serde::Serialize + ?Sized)) -> Self {
-        match serde_json::to_vec(value) {
-            Ok(json) => self.header(CONTENT_TYPE, "application/json").body(json),
-            Err(error) => Self {
-                request: Err(failed(error)),
-                ..self
-            },
-        }
+    /// Sets a JSON body, and the content type unless the request already has one.
+    pub fn json(mut self, value: &(impl serde::Serialize + ?Sized)) -> Self {
+        self.request = self.request.and_then(|builder| {
+            let json = serde_json::to_vec(value).map_err(failed)?;
+            let (client, request) = builder.body(json).build_split();
+            let mut request = request.map_err(failed)?;
+            let content_type = HeaderValue::from_static("application/json");
+            request
+                .headers_mut()
+                .entry(CONTENT_TYPE)
+                .or_insert(content_type);
+            Ok(reqwest::RequestBuilder::from_parts(client, request))
+        });
+        self
     }
 
     /// Limits the time until the end of the response body. By default there is no limit.

@@ -40,6 +40,10 @@ impl MutualTls {
         let tls = self.clone().supervised().protocols(["h2", "http/1.1"]);
         let listener = tls.listen(address).await?;
         let mut http = Builder::new(TokioExecutor::new());
+        // hyper panics if an application sets a timeout without a timer. The default timeout would close idle connections.
+        http.http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(None);
         http.http2().timer(TokioTimer::new());
         Ok(Server { listener, http })
     }

@@ -42,7 +42,8 @@ impl Workload {
     }
 
     async fn serve(&self, app: Router) -> String {
-        let server = self.tls.bind("127.0.0.1:0").await.unwrap();
+        let mut server = self.tls.bind("127.0.0.1:0").await.unwrap();
+        server.http_options().http1().header_read_timeout(HOUR);
         let url = format!("https://{}", server.local_addr());
         tokio::spawn(server.serve(app));
         url
@@ -113,6 +114,25 @@ async fn both_ends_of_an_http_request_know_their_peer() {
 }
 
 #[tokio::test]
+async fn a_json_body_keeps_an_explicit_content_type() {
+    let (_, server, client) = setup().await;
+    let types = async |headers: http::HeaderMap| {
+        let values: Vec<_> = headers.get_all("content-type").iter().collect();
+        format!("{values:?}")
+    };
+    let url = server.serve(Router::new().route("/", post(types))).await;
+    let http = client.tls.http_client().unwrap();
+    let patch = "application/merge-patch+json";
+    for (request, expected) in [
+        (http.post(&url), "application/json"),
+        (http.post(&url).header("content-type", patch), patch),
+    ] {
+        let response = request.json(&1).send().await.unwrap();
+        assert_eq!(response.text().await.unwrap(), format!("[{expected:?}]"));
+    }
+}
+
+#[tokio::test]
 async fn clients_refuse_plaintext_urls_and_name_a_wrong_server() {
     let (_, server, client) = setup().await;
     let url = server.serve(app()).await;
@@ -122,7 +142,13 @@ async fn clients_refuse_plaintext_urls_and_name_a_wrong_server() {
         http.get(&plaintext).send().await,
         Err(Error::Url(_))
     ));
-    assert!(matches!(tls.channel(&plaintext), Err(Error::Url(_))));
+    for url in [
+        plaintext.as_str(),
+        "https://web.test:84430",
+        "https://:8443",
+    ] {
+        assert!(matches!(tls.channel(url), Err(Error::Url(_))), "{url}");
+    }
 
     let error = http.get(&url).send().await.unwrap_err();
     let mut grpc = HealthClient::new(tls.channel(&url).unwrap());
