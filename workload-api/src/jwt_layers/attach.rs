@@ -15,7 +15,8 @@ use crate::{Error, JwtSource};
 
 /// A layer that sets `authorization: Bearer …` to a current JWT-SVID. Clones share the token.
 ///
-/// It refuses a request unless its URI is `https` or a loopback address.
+/// It refuses a request unless its URI is `https` or a loopback address. It does not check the host, so put it outside any
+/// layer that follows redirects, or their targets get the token too.
 #[derive(Debug, Clone)]
 pub struct AttachJwtLayer {
     tokens: Arc<TokenCache>,

@@ -133,6 +133,45 @@ async fn a_json_body_keeps_an_explicit_content_type() {
 }
 
 #[tokio::test]
+async fn a_redirect_is_returned_instead_of_followed() {
+    let (_, server, client) = setup().await;
+    let moved = async || axum::response::Redirect::temporary("/port");
+    let url = server.serve(app().route("/moved", get(moved))).await;
+    let request = client
+        .tls
+        .http_client()
+        .unwrap()
+        .get(format!("{url}/moved"));
+    assert_eq!(request.send().await.unwrap().status(), 307);
+}
+
+#[tokio::test]
+async fn a_revocation_ends_an_upgraded_connection() {
+    let ([_, new], server, client) = setup().await;
+    let echo = async |request: axum::extract::Request| {
+        let upgrade = hyper::upgrade::on(request);
+        tokio::spawn(async move {
+            let stream = hyper_util::rt::TokioIo::new(upgrade.await.unwrap());
+            let (mut reader, mut writer) = tokio::io::split(stream);
+            tokio::io::copy(&mut reader, &mut writer).await
+        });
+        http::StatusCode::SWITCHING_PROTOCOLS
+    };
+    let url = server.serve(Router::new().route("/", get(echo))).await;
+    let http = client.tls.http_client().unwrap();
+    let request = http
+        .get(url)
+        .header("connection", "upgrade")
+        .header("upgrade", "echo");
+    let mut stream = request.send().await.unwrap().upgrade().await.unwrap();
+    stream.write_u8(1).await.unwrap();
+    assert_eq!(soon(stream.read_u8()).await.unwrap(), 1);
+
+    server.update(&new, &[&new], HOUR).await;
+    soon(stream.read_u8()).await.unwrap_err();
+}
+
+#[tokio::test]
 async fn clients_refuse_plaintext_urls_and_name_a_wrong_server() {
     let (_, server, client) = setup().await;
     let url = server.serve(app()).await;
