@@ -55,9 +55,12 @@ fn a_token_file_is_renewed_and_exists_only_while_its_entry_does() {
 }
 
 #[test]
-fn a_token_file_follows_a_taint_and_the_deletion_of_one_of_several_entries() {
+fn a_token_file_follows_claims_a_taint_and_the_deletion_of_one_of_several_entries() {
     let dev = DevCluster::start(&["--ca-ttl", "24h"]);
-    let (web, entry) = dev.register("web", &["--jwt-svid-ttl", "1h"]);
+    let (web, entry) = dev.register(
+        "web",
+        &["--jwt-svid-ttl", "1h", "--jwt-claim", "role=admin"],
+    );
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("token");
     let mut command = dev.command(&["jwt", "fetch", "--audience", "billing", "--watch"]);
@@ -68,6 +71,13 @@ fn a_token_file_follows_a_taint_and_the_deletion_of_one_of_several_entries() {
         Some(token.split_once('.')?.0.to_owned())
     };
     let first = wait::wait_until("the file has a token", PATIENCE, header);
+
+    let length = || file.metadata().unwrap().len();
+    let with_claim = length();
+    dev.json(&["entry", "update", &entry, "--jwt-claim="]);
+    wait::wait_until("the token has lost the claim", PATIENCE, || {
+        (length() < with_claim).then_some(())
+    });
 
     let authorities = dev.json(&["authority", "list"]);
     let mut authorities = authorities.as_array().unwrap().iter();

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mintmark_identity::{bundle::Bundle, spiffe_id::SpiffeId};
+use mintmark_identity::{bundle::Bundle, entry::FixedClaims, spiffe_id::SpiffeId};
 
 use crate::cache::state::{AgentState, WorkloadIdentity};
 
@@ -31,8 +31,8 @@ pub(super) struct MessageContents {
 /// The state that decides whether a caller's JWT-SVIDs are still current.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct TokenInputs {
-    /// SPIFFE IDs and hints.
-    identities: Vec<(SpiffeId, String)>,
+    /// SPIFFE IDs, hints and claims.
+    identities: Vec<(SpiffeId, String, FixedClaims)>,
     tainted_keys: Vec<String>,
 }
 
@@ -43,7 +43,13 @@ impl TokenInputs {
         let tainted = keys.filter(|key| state.is_jwt_authority_withdrawn(key.kid()));
         Self {
             identities: entries
-                .map(|entry| (entry.spiffe_id.clone(), entry.hint.clone()))
+                .map(|entry| {
+                    (
+                        entry.spiffe_id.clone(),
+                        entry.hint.clone(),
+                        entry.jwt_claims.clone(),
+                    )
+                })
                 .collect(),
             tainted_keys: tainted.map(|key| key.kid().to_owned()).collect(),
         }
