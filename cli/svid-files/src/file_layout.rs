@@ -118,14 +118,19 @@ impl FileLayout {
     ///
     /// Fails like [`Self::selected_identities`].
     pub(crate) fn digest(&self, update: &X509Update) -> Result<[u8; 32], Failure> {
-        let chosen = self.selected_identities(update)?.into_iter();
-        let files = chosen.flat_map(|identity| basic(identity, "", MODE_SECRET));
         let mut digest = Sha256::new();
-        for file in files.chain(self.federated(update)) {
+        for file in self.source_files(update)? {
             digest.update(Sha256::digest(&file.name));
             digest.update(Sha256::digest(&file.content));
         }
         Ok(digest.finalize().into())
+    }
+
+    /// Returns the keys, certificates and bundles from which all files are generated, under their unnumbered names.
+    pub(crate) fn source_files(&self, update: &X509Update) -> Result<Vec<FileSetEntry>, Failure> {
+        let chosen = self.selected_identities(update)?.into_iter();
+        let files = chosen.flat_map(|identity| basic(identity, "", MODE_SECRET));
+        Ok(files.chain(self.federated(update)).collect())
     }
 
     fn federated(&self, update: &X509Update) -> impl Iterator<Item = FileSetEntry> {

@@ -155,6 +155,22 @@ pub(crate) fn read_receipt(location: FileSetLocation<'_>, context: &Context) -> 
     receipt.ok().map(|file| file.content)
 }
 
+/// Returns true if the current set has these files with the same contents.
+pub(crate) fn contains(
+    location: FileSetLocation<'_>,
+    files: &[FileSetEntry],
+    context: &Context,
+) -> bool {
+    let Ok(Some(folder)) = location.in_force(context) else {
+        return false;
+    };
+    let (disk, folder) = (&context.host.disk, location.directory.join(folder));
+    files.iter().all(|file| {
+        let found = disk.read_untrusted_file(&folder.join(&file.name), READ_LEN_MAX, false);
+        found.is_ok_and(|found| found.content == file.content)
+    })
+}
+
 /// Returns true if another process wrote the current set.
 pub(crate) fn is_maintained_by_other_process(
     location: FileSetLocation<'_>,

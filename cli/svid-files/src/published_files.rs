@@ -55,8 +55,12 @@ impl<'a> PublishedFiles<'a> {
         self.is_dirty || self.written.as_ref().and_then(digest) != wanted.and_then(digest)
     }
 
-    /// Returns true if the directory has files, whichever process wrote them.
-    pub(crate) fn exist_on_disk(&self) -> bool {
+    /// Returns true if the directory has files that differ from `wanted`, whichever process wrote them.
+    pub(crate) fn are_outdated_on_disk(&self, wanted: Option<&X509Update>) -> bool {
+        let files = wanted.and_then(|update| self.layout.source_files(update).ok());
+        if files.is_some_and(|files| file_set::contains(self.location, &files, self.context)) {
+            return false;
+        }
         let names = self.context.host.disk.list(self.location.directory);
         names.is_ok_and(|names| {
             names

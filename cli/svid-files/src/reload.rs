@@ -40,7 +40,7 @@ pub enum ReloadAction {
 /// The state that one export keeps between notifications.
 #[derive(Debug, Default)]
 pub(crate) struct ReloadHistory {
-    /// When the current files were written, if the directory had none before.
+    /// When the current files were written, if the directory had no different ones before.
     pub(crate) first_files_at: Cell<Option<Instant>>,
     /// The last process that matched its PID file. A later step of the clock must not make that file look stale.
     verified_process: Cell<Option<pid_file::Process>>,

@@ -257,7 +257,7 @@ impl<'a> SvidFileUpdater<'a> {
         let notified = wanted
             .zip(self.target.reload_action.as_ref())
             .filter(|(update, action)| !self.written && self.files.was_notified(update, action));
-        let is_first = !self.written && !self.files.exist_on_disk();
+        let is_first = !self.written && !self.files.are_outdated_on_disk(wanted);
         let paths = self.files.replace(wanted)?;
         self.reload_history
             .first_files_at

@@ -32,6 +32,16 @@ impl Export {
 
     /// Exports the default identity while `test` runs. `on_renew` runs in the export directory.
     async fn during(&self, on_renew: Option<&str>, test: impl Future<Output = ()>) {
+        let command =
+            |line: &str| ReloadAction::Command(format!("cd $MINTMARK_EXPORT_DIR && {line}"));
+        self.with_action(on_renew.map(command), test).await;
+    }
+
+    async fn with_action(
+        &self,
+        reload_action: Option<ReloadAction>,
+        test: impl Future<Output = ()>,
+    ) {
         let context = Context::new(
             Host::os(),
             Output::new(OutputFormat::Table),
@@ -43,8 +53,7 @@ impl Export {
                 choice: IdentityChoice::First,
                 file_options: FileOptions::default(),
             },
-            reload_action: on_renew
-                .map(|line| ReloadAction::Command(format!("cd $MINTMARK_EXPORT_DIR && {line}"))),
+            reload_action,
         };
         let sources = AgentSources::spawn(Settings::resolve(Some(&self.agent.address())).unwrap());
         let report = |_: &X509Update, _: &[String]| Ok(());
@@ -214,4 +223,37 @@ async fn a_restart_reloads_only_if_the_last_reload_failed_or_something_changed()
     std::fs::remove_file(path("svid.pem")).unwrap();
     assert_eq!(restart(5, reload).await, "x");
     assert_eq!(restart(6, "printf y >> count").await, "y");
+}
+
+#[tokio::test]
+async fn a_service_that_starts_with_the_files_of_an_init_container_is_not_signalled() {
+    use nix::sys::signal::{Signal, kill};
+    use std::os::unix::process::ExitStatusExt as _;
+    let export = Export::new();
+    let written = async { drop(export.changed("svid.pem", "").await) };
+    export.during(None, written).await;
+    let pid_file = tempfile::NamedTempFile::new().unwrap();
+    let action = ReloadAction::Signal {
+        signal: Signal::SIGKILL,
+        pid_file: pid_file.path().to_owned(),
+    };
+    let test = async {
+        let set = format!(".current.2-{}", std::process::id());
+        export.changed(&format!("{set}/svid.pem"), "").await;
+        // Start times have a resolution of 10 ms.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let mut service = tokio::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
+        let pid = nix::unistd::Pid::from_raw(service.id().unwrap().cast_signed());
+        std::fs::write(&pid_file, pid.to_string()).unwrap();
+        while !export.folder.path().join(&set).join(".notified").exists() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        kill(pid, Signal::SIGTERM).unwrap();
+        let status = service.wait().await.unwrap();
+        assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
+    };
+    export.with_action(Some(action), test).await;
 }
