@@ -43,8 +43,8 @@ pub(super) async fn run(channel: Channel, id: &str, context: &Context) -> Result
     }
     if !context.output.is_machine_readable() {
         print_note(
-            "Open connections, JWT-SVIDs and SVIDs under an upstream CA can outlast a rotation: see \
-             `mintmark help runbooks/revoke`.",
+            "Open connections, JWT-SVIDs and SVIDs under an upstream CA can outlast a rotation. It also waits for \
+             SPIRE agents, Pod Certificates, Istio proxies and federation partners: see `mintmark help runbooks/revoke`.",
         );
         if let Some(note) = describe_delays(Withdrawn::Agent, authorities.as_deref(), context.now())
         {
