@@ -102,15 +102,15 @@ pub fn start_issuer() -> DaemonCluster {
     for name in servers.iter().map(|one| one.name.as_str()).chain(["agent"]) {
         cluster.start(name);
     }
+    // Once an issuer is set, a new key waits for cached key sets to expire.
+    cluster.run_json_until_success(None, &["cluster", "settings", "--jwt-key", "rs256"]);
+    wait::wait_until("an RSA key replaces the first key", PATIENCE, || {
+        let set = cluster.run_json(&["bundle", "show", "--format", "jwks"])?;
+        let keys = set["keys"].as_array()?;
+        (keys.len() == 1 && keys[0]["kty"] == "RSA").then_some(())
+    });
     let issuer = format!("http://{address}");
-    let settings = [
-        "cluster",
-        "settings",
-        "--jwt-issuer",
-        &issuer,
-        "--jwt-key",
-        "rs256",
-    ];
+    let settings = ["cluster", "settings", "--jwt-issuer", &issuer];
     cluster.run_json_until_success(None, &settings);
     cluster
 }
@@ -141,7 +141,7 @@ fn openbao_accepts_the_identity_that_it_was_set_up_for_and_no_other() {
     let text = instructions(&cluster, &id);
     bao.set_up(&text.replace(&format!("role/{name} "), "role/web "));
 
-    // The key that signs now is of the kind that the settings ask for within seconds.
+    // The agent may not know the issuer yet.
     wait::wait_until("OpenBao accepts a token", PATIENCE, || {
         let (is_in, said) = bao.log_in(&fetch("openbao").0);
         eprintln!("{said}");

@@ -62,7 +62,7 @@ impl Workload {
             cluster.start(name);
         }
         let issuer = format!("--jwt-issuer=http://{address}");
-        cluster.run_json_until_success(None, &["cluster", "settings", &issuer, "--jwt-key=rs256"]);
+        cluster.run_json_until_success(None, &["cluster", "settings", &issuer]);
         let names = match product {
             Counterpart::Vault => ["vault", "vault", "VAULT"],
             _ => ["openbao", "bao", "BAO"],
@@ -98,7 +98,7 @@ impl Workload {
         (output.status.code().unwrap(), text)
     }
 
-    /// Retries until the agent issues tokens with the new issuer and key.
+    /// Retries until the agent issues tokens with the new issuer.
     fn first_run(&self, url: &str, line: &str) -> String {
         wait_until("the login is accepted", Duration::from_secs(60), || {
             let (code, text) = self.shell(url, line);
