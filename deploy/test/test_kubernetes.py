@@ -6,6 +6,7 @@ import unittest
 from real import DEPLOY, MINTMARK, Site, require_namespaces, run
 
 OWN = ["unshare", "-n", "-m", "-p", "-f", "--kill-child", "--mount-proc"]
+# .ci/kubernetes runs the cases for Pod Certificates separately, with a later Kubernetes.
 CASES = [
     *("csi", "strangers", "restart", "rotation", "mtls", "resources", "scale", "tokens", "other-clusters"),
     # After this, an old root authority stays for an hour, so `mtls` could not end.
@@ -14,7 +15,6 @@ CASES = [
     *("upgrade", "recovery"),
     *("reinstall", "spire-agent", "guide"),
 ]
-POD_CERTIFICATE_CASES = ["pod-files", "pod-times", "mtls-files"]
 WANTED = os.environ.get("CASES", "").split()
 # These two have scripts of their own, because they need a second cluster or node.
 SELECTED_CASES = [case for case in WANTED or CASES if case not in ("clusters", "lifecycle")]
@@ -36,11 +36,6 @@ class Kubernetes(ClusterTest):
     @unittest.skipUnless(SELECTED_CASES, "not selected")
     def test_pods_get_identities_and_nobody_else(self):
         self.script("kubernetes.sh", *SELECTED_CASES)
-
-    @unittest.skipIf(WANTED, "not selected")
-    @unittest.skipUnless(os.environ.get("KUBERNETES_BIN"), "Pod Certificates need Kubernetes 1.37: see KUBERNETES_BIN in .ci/kubernetes")
-    def test_the_kubelet_writes_pod_certificates(self) -> None:
-        self.script("kubernetes.sh", *POD_CERTIFICATE_CASES)
 
     @unittest.skipIf(WANTED and "lifecycle" not in WANTED, "not selected")
     def test_no_request_fails_during_the_lifecycle_of_pods_and_nodes(self) -> None:
