@@ -176,11 +176,13 @@ node_deletion() {
 }
 
 ca_rotation() {
-  kubectl -n mintmark exec ca-server-0 -- mintmark bundle show >"$folder/old-roots.pem"
+  kubectl exec "$(pod_of loop node)" -c app -- cat /tls/bundle.pem >"$folder/old-roots.pem"
   timeout 300 kubectl -n mintmark exec ca-server-0 -- mintmark authority rotate --kind x509 --wait
   has_dropped_old_root() {
     local bundle
     bundle=$(kubectl exec "$1" -c app -- cat /tls/bundle.pem) && [[ $bundle != *"$(<"$folder/old-roots.pem")"* ]]
   }
-  for pod in $(kubectl get pods -l mode -o name); do answers has_dropped_old_root "$pod"; done
+  for mode in serve loop; do
+    for host in node worker; do answers has_dropped_old_root "$(pod_of "$mode" "$host")"; done
+  done
 }
