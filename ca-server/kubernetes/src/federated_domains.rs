@@ -16,7 +16,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::usability::check_bundle;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_k8s::object::ObjectMetadata;
-use mintmark_k8s::{KubernetesClient, ObjectChange};
+use mintmark_k8s::{KubernetesClient, KubernetesError, ObjectChange};
 use mintmark_proto::mintmark::raft::v1::{PutFederation, Refusal, RemoveFederation, command};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -183,7 +183,7 @@ impl FederationReconciler {
                 let problems = self.put_all(&ours, &holders, &mut reported).await;
                 ours.retain(|one| self.settings.check_class(&one.spec.class_name).is_ok());
                 let is_new_list = std::mem::take(&mut has_new_list);
-                self.remove_others(&ours, &mut holders, is_new_list, &mut brake)
+                self.remove_others(&ours, &problems, &mut holders, is_new_list, &mut brake)
                     .await;
                 report_problems(&finding, &ours, &problems);
                 written.retain(|uid, _| known.contains_key(uid));
@@ -224,17 +224,16 @@ impl FederationReconciler {
                         wanted.trust_domain
                     )),
                 },
-                Err(problem) => {
-                    // A typo must not let a newer resource change the endpoint.
-                    if let Some(domain) = resource.held_domain(holders)
-                        && self.settings.check_class(&spec.class_name).is_ok()
-                    {
-                        owners.entry(domain).or_insert(name);
-                    }
-                    Err(problem)
-                }
+                Err(problem) => Err(problem),
             };
             if let Err(problem) = &outcome {
+                // A rejected edit must not let a newer resource change the endpoint.
+                if let Some(domain) = resource.held_domain(holders)
+                    && is_rejection(problem)
+                    && self.settings.check_class(&spec.class_name).is_ok()
+                {
+                    owners.entry(domain).or_insert(name);
+                }
                 problems.insert(resource.metadata.uid.clone(), truncate_message(problem));
             }
             let (reason, problem) = match outcome {
@@ -282,6 +281,10 @@ impl FederationReconciler {
                 .await
             {
                 tracing::debug!(kind = KIND.kind, name, %error, "failed to update a resource's status");
+                if !matches!(&error, KubernetesError::Status { status, .. } if matches!(status.as_u16(), 403 | 404))
+                {
+                    written.remove(uid);
+                }
             }
         }
     }
@@ -316,6 +319,7 @@ impl FederationReconciler {
     async fn remove_others(
         &self,
         resources: &[&FederatedDomainResource],
+        problems: &BTreeMap<String, String>,
         holders: &mut Holders,
         is_new_list: bool,
         brake: &mut DeletionBrake<TrustDomain>,
@@ -329,7 +333,13 @@ impl FederationReconciler {
         holders.retain(|domain, _| gone.contains(domain));
         let declared: Vec<_> = resources
             .iter()
-            .map(|one| (*one, one.spec.read().ok().map(|wanted| wanted.trust_domain)))
+            .map(|one| {
+                let is_rejected = problems
+                    .get(&one.metadata.uid)
+                    .is_some_and(|problem| is_rejection(problem));
+                let wanted = one.spec.read().ok().filter(|_| !is_rejected);
+                (*one, wanted.map(|wanted| wanted.trust_domain))
+            })
             .collect();
         gone.retain(|domain| {
             let holder = self
@@ -411,7 +421,7 @@ impl FederationReconciler {
 }
 
 /// Returns the UID of the resource that declares a relationship, or that had it and has no replacement yet. `declared`
-/// pairs each resource with its trust domain, if its spec is valid.
+/// pairs each resource with its trust domain, unless its spec was rejected.
 fn find_holder(
     state: &State,
     domain: &TrustDomain,
@@ -441,6 +451,10 @@ fn find_holder(
     Some(holder.metadata.uid.clone())
 }
 
+fn is_rejection(problem: &str) -> bool {
+    !problem.starts_with(FETCH_PROBLEM)
+}
+
 fn report_problems(
     finding: &ResourceProblems,
     resources: &[&FederatedDomainResource],
@@ -448,7 +462,7 @@ fn report_problems(
 ) {
     let failing = resources.iter().filter_map(|one| {
         let problem = problems.get(&one.metadata.uid)?.as_str();
-        (!problem.starts_with(FETCH_PROBLEM)).then_some((KIND, one.metadata.name.as_str(), problem))
+        is_rejection(problem).then_some((KIND, one.metadata.name.as_str(), problem))
     });
     finding.report(&failing.collect::<Vec<_>>());
 }
@@ -594,6 +608,31 @@ mod tests {
             cluster.objects.delete(&path);
             assert_eq!(settled_count().await, 0);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_edit_to_the_domain_of_another_resource_keeps_both_federations() {
+        let cluster = TestCluster::new().await;
+        start_reconciler(&cluster);
+        for (name, domain, count) in [
+            ("a", "partner.test", 1),
+            ("b", "other.test", 2),
+            ("b", "partner.test", 2),
+        ] {
+            let mut resource = partner_resource(&format!("https://{name}.test/"), 1);
+            resource["metadata"] = json!({"uid": name});
+            resource["spec"]["trustDomain"] = json!(domain);
+            cluster.objects.put(&format!("{PATH}/{name}"), resource);
+            tokio::time::sleep(RESYNC_INTERVAL).await;
+            assert_eq!(
+                cluster
+                    .server
+                    .consensus
+                    .read(|state| state.federated_domains().len()),
+                count
+            );
+        }
+        assert_eq!(cluster.failures.list().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
