@@ -122,7 +122,7 @@ fn agent_config(
     let mut config = Config::in_dir(domain, servers, Path::new("/agent"));
     config.evidence = evidence;
     config.trust_domain_key = Some(pin);
-    config.broker = Some(broker::options(name));
+    config.broker = shape.has_brokers().then(|| broker::options(name));
     config.workload.unix = UnixOptions {
         discover_path: false,
         hash_size_max: None,

@@ -96,6 +96,11 @@ impl RunParameters {
             .is_some_and(|history| history.features.contains(&feature))
     }
 
+    /// An agent with a broker socket keeps a classical key, which the last step of a migration would lock out.
+    pub fn has_brokers(&self) -> bool {
+        !self.post_quantum || self.history.is_some()
+    }
+
     pub fn uses_key_services(&self) -> bool {
         self.key_services || self.upstream
     }

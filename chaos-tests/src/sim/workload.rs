@@ -88,10 +88,12 @@ async fn run(
             ]
             .map(envoy),
         );
-        // Consecutive nodes alternate, so every run has both.
-        tasks.push(match (name_hash(machine) ^ shape.seed).is_multiple_of(2) {
-            true => files::export(start(ConsumerKind::Files), host, channel.clone()).boxed_local(),
-            false => broker::run(start(ConsumerKind::Broker), host, client).boxed_local(),
+        // Consecutive nodes alternate, so a run with brokers has both.
+        let is_broker = shape.has_brokers() && !(name_hash(machine) ^ shape.seed).is_multiple_of(2);
+        tasks.push(if is_broker {
+            broker::run(start(ConsumerKind::Broker), host, client).boxed_local()
+        } else {
+            files::export(start(ConsumerKind::Files), host, channel.clone()).boxed_local()
         });
         if shape.secrets {
             tasks.push(envoy(Resource::Secret));
