@@ -67,6 +67,9 @@ pub struct SvidFileUpdater<'a> {
     needs_reload: bool,
     running_reload: Option<LocalBoxFuture<'a, Result<(), Failure>>>,
     reload_history: Rc<ReloadHistory>,
+    last_signal_at: Option<Instant>,
+    /// A signal is not acknowledged, and HAProxy ignores one during a reload. That must not lose a withdrawal.
+    must_repeat_signal: bool,
     retry_at: Option<Instant>,
     remove_placeholders_at: Option<Instant>,
     written: bool,
@@ -89,6 +92,8 @@ impl<'a> SvidFileUpdater<'a> {
             files: PublishedFiles::new(&target.layout, &target.directory, context),
             running_reload: None,
             reload_history: Rc::default(),
+            last_signal_at: None,
+            must_repeat_signal: false,
             retry_at: None,
             remove_placeholders_at: None,
             needs_reload: false,
@@ -258,6 +263,10 @@ impl<'a> SvidFileUpdater<'a> {
             .zip(self.target.reload_action.as_ref())
             .filter(|(update, action)| !self.written && self.files.was_notified(update, action));
         let is_first = !self.written && !self.files.are_outdated_on_disk(wanted);
+        let may_be_reloading = self
+            .last_signal_at
+            .is_some_and(|at| at.elapsed() < RELOAD_GRACE);
+        self.must_repeat_signal |= may_be_reloading && self.files.grant_more_than(wanted);
         let paths = self.files.replace(wanted)?;
         self.reload_history
             .first_files_at
@@ -287,6 +296,8 @@ impl<'a> SvidFileUpdater<'a> {
         let (target, context) = (self.target, self.context);
         match &target.reload_action {
             Some(action) => {
+                self.last_signal_at =
+                    matches!(action, ReloadAction::Signal { .. }).then(Instant::now);
                 let history = Rc::clone(&self.reload_history);
                 let reload = async move { action.run(&target.directory, &history, context).await };
                 self.running_reload = Some(Box::pin(reload));
@@ -310,6 +321,10 @@ impl<'a> SvidFileUpdater<'a> {
                 .get_or_insert(Instant::now() + grace);
         }
         match result {
+            Ok(()) if self.must_repeat_signal => {
+                (self.must_repeat_signal, self.needs_reload) = (false, true);
+                self.retry_at = Some(Instant::now() + RELOAD_GRACE / 2);
+            }
             Ok(()) => {
                 self.backoff.reset();
                 if let Some(action) = &self.target.reload_action {

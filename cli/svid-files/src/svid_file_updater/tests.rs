@@ -257,3 +257,30 @@ async fn a_service_that_starts_with_the_files_of_an_init_container_is_not_signal
     };
     export.with_action(Some(action), test).await;
 }
+
+#[tokio::test]
+async fn a_withdrawal_reaches_a_service_that_ignores_signals_during_a_reload() {
+    let export = Export::new();
+    let script =
+        "load() { trap '' USR2; cp svid.key next; mv next loaded; sleep 1; trap load USR2; }
+        trap load USR2; sleep 0.1; echo $$ >$0; echo >ready; while :; do sleep 0.05; done";
+    let pid_file = tempfile::NamedTempFile::new().unwrap();
+    let _service = tokio::process::Command::new("sh")
+        .args(["-c", script])
+        .arg(pid_file.path())
+        .current_dir(&export.folder)
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    export.changed("ready", "").await;
+    let action = ReloadAction::Signal {
+        signal: nix::sys::signal::Signal::SIGUSR2,
+        pid_file: pid_file.path().to_owned(),
+    };
+    let test = async {
+        let key = export.changed("loaded", "").await;
+        export.agent.withdraw();
+        assert!(export.changed("loaded", &key).await.contains("PRIVATE KEY"));
+    };
+    export.with_action(Some(action), test).await;
+}
