@@ -18,7 +18,7 @@ invalid_resources() {
   trap 'kubectl delete clusterspiffeid typo edited --ignore-not-found' EXIT
   [[ $(apply_identity typo "${template%\}}" 2>&1) = *" is invalid"* ]]
   apply_identity typo "${template/Namespace/Namespce}"
-  answers has_warning typo template
+  answers has_problem typo template
   traffic_flows
   kubectl mintmark explain pod "$(pod_of loop worker)" -n shop -c export | grep typo
   { kubectl mintmark doctor || true; } | grep typo
