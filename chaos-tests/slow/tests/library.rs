@@ -35,8 +35,7 @@ static PROGRAMS: LazyLock<PathBuf> = LazyLock::new(|| {
 
 fn cargo(directory: &str, arguments: &str) {
     let output = Command::new(env!("CARGO"))
-        .args(arguments.split(' '))
-        .arg("--locked")
+        .args(arguments.replacen(' ', " --locked ", 1).split(' '))
         .current_dir(workspace_root().join(directory))
         .env("CARGO_TARGET_DIR", target_directory().join("standalone"))
         // Applications have neither our lints nor each other's features.
