@@ -28,6 +28,7 @@ pub mod frames;
 mod index;
 pub mod jwt_svids;
 pub mod record;
+pub mod renewal_schedule;
 pub mod rotation_plan;
 pub mod state;
 pub mod subscriptions;

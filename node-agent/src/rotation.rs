@@ -14,7 +14,6 @@ use mintmark_identity::{
     clock::Timestamp,
     entropy::draw_u64,
     entry::{EntryId, KeyType},
-    rotation::renewal_time_after_receipt,
     secret::SecretBytes,
     validity::Validity,
 };
@@ -28,6 +27,7 @@ use crate::{
         AgentCache,
         entries::CachedEntry,
         jwt_svids::JwtSvidCache,
+        renewal_schedule::shared_renewal_time,
         rotation_plan::{
             FailedIssuance, RETRY_WAIT_FIRST, RotationAction, RotationPlan, RotationPlanInputs,
             RotationPlanner, retry_at,
@@ -464,10 +464,10 @@ impl SvidRotation {
             .iter()
             .map(|(asked, _)| asked.entry.entry.id.clone())
             .collect();
+        let jitter_seed = self.cache.current().node_jitter_seed;
         let svids: Vec<(u64, Arc<CachedSvid>)> = accepted
             .into_iter()
             .map(|(asked, accepted)| {
-                let jitter_seed = draw_u64(self.host.entropy.as_ref());
                 (
                     asked.entry.arrival_number,
                     Arc::new(cached(asked, accepted, jitter_seed, now)),
@@ -640,7 +640,7 @@ fn cached(
         anchor_id: accepted.anchor_id,
         validity: accepted.validity,
         received_at: now,
-        renew_at: renewal_time_after_receipt(accepted.validity, now, jitter_seed),
+        renew_at: shared_renewal_time(accepted.validity, now, jitter_seed),
         jitter_seed,
     }
 }

@@ -57,7 +57,7 @@ impl AgentContext {
     ) -> Result<(Self, PendingJobs), StartError> {
         let metrics = Arc::new(Metrics::default());
         let mut state = opened.state.clone();
-        state.taint_jitter_seed = draw_u64(host.entropy.as_ref());
+        state.node_jitter_seed = draw_u64(host.entropy.as_ref());
         let (cache, own) = (AgentCache::new(state), OwnSvid::default());
         let (servers, connection_commands) =
             ServerClient::new(opened.addresses.clone(), Arc::clone(&metrics));

@@ -219,8 +219,8 @@ pub struct AgentState {
     pub tainted_authorities: Arc<BTreeMap<String, Timestamp>>,
     /// Renewal windows for the SVIDs of some tainted authorities.
     pub taint_spreads: Arc<BTreeMap<String, Duration>>,
-    /// This agent's place in those windows. All its SVIDs share it, so that they are renewed in one batch.
-    pub taint_jitter_seed: u64,
+    /// This agent's place in all renewal windows. All its SVIDs share it, so that they are renewed in one batch.
+    pub node_jitter_seed: u64,
     /// The period over which the server wants its agents to fetch the statement for a new bundle. Not persisted.
     pub statement_spread: Duration,
     pub defaults: TrustDomainDefaults,
@@ -305,7 +305,7 @@ impl AgentState {
             bundle_sequence: 0,
             tainted_authorities: Arc::default(),
             taint_spreads: Arc::default(),
-            taint_jitter_seed: u64::MAX / 2,
+            node_jitter_seed: u64::MAX / 2,
             statement_spread: Duration::ZERO,
             defaults: TrustDomainDefaults::default(),
             node: NodeAliases::default(),
@@ -350,7 +350,7 @@ impl AgentState {
         let spread = self.taint_spreads.get(authority_id);
         let spread = spread.copied().unwrap_or(TAINT_RENEWAL_WINDOW);
         let spread = spread.saturating_sub(self.time_to_renew_all());
-        Some(since.saturating_add(random_fraction(spread, self.taint_jitter_seed)))
+        Some(since.saturating_add(random_fraction(spread, self.node_jitter_seed)))
     }
 
     /// Returns how long the renewal of all cached SVIDs may take on busy servers, in whole seconds.
