@@ -270,9 +270,18 @@ impl<S: ReplicatedState> Consensus<S> {
     /// On slow links, waits briefly for [`Self::state_age`] to fall within `limit`. Returns true if it waited, in which
     /// case the state may have changed. Never waits on a LAN.
     pub async fn wait_for_state_within(&self, limit: Duration) -> bool {
+        self.wait_for_age(Self::state_age, limit).await
+    }
+
+    /// Like [`Self::wait_for_state_within`], but for [`Self::time_since_quorum`].
+    pub async fn wait_for_quorum_within(&self, limit: Duration) -> bool {
+        self.wait_for_age(Self::time_since_quorum, limit).await
+    }
+
+    async fn wait_for_age(&self, age: fn(&Self) -> Option<Duration>, limit: Duration) -> bool {
         let (began, patience) = (self.now(), self.extend_timeout(Duration::ZERO));
         let mut has_waited = false;
-        while self.state_age().is_none_or(|age| age > limit) && self.now().since(began) < patience {
+        while age(self).is_none_or(|age| age > limit) && self.now().since(began) < patience {
             tokio::time::sleep(READ_RETRY_PAUSE).await;
             has_waited = true;
         }

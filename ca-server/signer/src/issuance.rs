@@ -42,7 +42,8 @@ use thiserror::Error;
 use self::batch::{CommitError, Committed, IntentBatcher};
 use self::prepared::{IssuingAuthority, PreparedJwt, PreparedSvid, PreparedX509};
 use self::release::{
-    QuorumStatus, ReleaseError, SignedJwt, SignedX509, check_still_allowed, sign_jwt, sign_x509,
+    QUORUM_CONTACT_AGE_MAX, QuorumStatus, ReleaseError, SignedJwt, SignedX509, check_still_allowed,
+    sign_jwt, sign_x509,
 };
 use self::subject::{POD_SVID_TTL_MIN, ProxiedPod, ResolvedSubject, SvidForm, SvidSubject};
 use mintmark_access::Permit;
@@ -389,6 +390,12 @@ impl SvidIssuer {
         outcomes: BTreeMap<usize, Result<Committed<P>, IssueError>>,
         sign: impl Fn(Committed<P>, &mut X509SvidVerifier<'_>, Timestamp) -> Result<S, ReleaseError>,
     ) -> Vec<Result<S, IssueError>> {
+        // On a long link, retransmissions can make a follower stale for a moment, even just after it applied the intents.
+        if outcomes.values().any(Result::is_ok) {
+            self.consensus
+                .wait_for_quorum_within(QUORUM_CONTACT_AGE_MAX)
+                .await;
+        }
         let contact = QuorumStatus {
             time_since_quorum: self.consensus.time_since_quorum(),
             clock: self.consensus.check_clock(),

@@ -69,6 +69,28 @@ async fn distant_servers_with_stalling_disks_join_commit_and_read_in_one_term() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_distant_follower_waits_out_a_retransmission_but_not_a_lost_leader() {
+    let mut cluster = Cluster::new();
+    cluster.is_distant = true;
+    let mut cluster = cluster.with(2).await;
+    let follower = cluster.nodes[&2].consensus.clone();
+    // Low enough that a single retransmission exceeds it.
+    let limit = ROUND_TRIP;
+    let is_fresh = || follower.time_since_quorum().is_some_and(|age| age <= limit);
+    sleep(SECOND * 3).await;
+    let started = Instant::now();
+    while !(follower.wait_for_quorum_within(limit).await && is_fresh()) {
+        assert!(started.elapsed() < SECOND * 120, "no wait ended in contact");
+        sleep(SECOND / 20).await;
+    }
+    cluster.crash(1, WriteSurvival::Everything).await;
+    sleep(SECOND * 3).await;
+    let waiting = tokio::time::timeout(SECOND * 5, follower.wait_for_quorum_within(limit));
+    waiting.await.unwrap();
+    assert!(!is_fresh());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_distant_server_joins_from_a_snapshot() {
     let mut cluster = distant_machines();
     cluster.entries_per_snapshot = 20;

@@ -31,7 +31,7 @@ use super::prepared::{PreparedJwt, PreparedSvid, PreparedX509};
 use mintmark_state::State;
 
 /// Maximum time since the last contact with a quorum.
-const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
+pub(super) const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum time between accepting an intent and signing it.
 const ACCEPTED_INTENT_AGE_MAX: Duration = Duration::from_secs(5);
 
