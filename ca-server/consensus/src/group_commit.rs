@@ -2,25 +2,25 @@
 //!
 //! A commit costs a sync and about 36 KiB of writes on every server, however little it contains. A group is therefore
 //! held until it is as large as the load during the previous commit. A fixed set of callers is soon committed together
-//! without waiting for a timer, and a stream of several hundred per second is committed once per `COMMIT_INTERVAL`.
-//! Groups do not grow in a stream that is slower than one caller per `DELAY_PER_CALLER`, unless nodes are attesting.
+//! without waiting for a timer. Independent callers wait for at most `DELAY_MAX`, unless many nodes are attesting.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The target interval between commits under sustained load, and the longest delay.
+/// The target interval between commits under sustained load, and the longest delay in a mass enrolment.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
 /// How far commits may run ahead of that interval, so that a burst of 20 is never delayed.
 const BURST: Duration = Duration::from_secs(1);
-/// A small group saves little, so it is not worth a long delay.
-const DELAY_PER_CALLER: Duration = Duration::from_millis(5);
+/// The longest delay otherwise, counted from the previous commit. It is comparable to a request on an idle server.
+const DELAY_MAX: Duration = Duration::from_millis(4);
 
 /// The recent load of one queue. Sizes are in a unit of the queue's choice.
 #[derive(Debug, Default)]
 pub struct GroupCommit {
     callers: usize,
     size: usize,
+    delay_max: Duration,
     /// When the next commit would be due if the earlier ones had kept to `COMMIT_INTERVAL`.
     scheduled: Option<Instant>,
     deadline: Option<Instant>,
@@ -40,13 +40,17 @@ impl GroupCommit {
 
     /// Records a finished commit. The load includes the callers that queued behind it.
     pub fn record(&mut self, callers: usize, size: usize) {
+        self.schedule(callers, size, DELAY_MAX);
+    }
+
+    fn schedule(&mut self, callers: usize, size: usize, delay_max: Duration) {
         let now = Instant::now();
         let scheduled = self.scheduled.unwrap_or(now).clamp(now, now + BURST) + COMMIT_INTERVAL;
-        let delay_max = DELAY_PER_CALLER.saturating_mul(callers.try_into().unwrap_or(u32::MAX));
         let delay = (scheduled - now).saturating_sub(BURST).min(delay_max);
         *self = Self {
             callers,
             size,
+            delay_max,
             scheduled: Some(scheduled),
             deadline: Some(now + delay),
         };
@@ -55,11 +59,11 @@ impl GroupCommit {
     /// Records a commit in a mass enrolment or re-attestation. Its callers arrive independently, so the size of one group
     /// is no limit for the next.
     pub(crate) fn record_crowd(&mut self) {
-        self.record(Self::FULL_SIZE, Self::FULL_SIZE);
+        self.schedule(Self::FULL_SIZE, Self::FULL_SIZE, COMMIT_INTERVAL);
     }
 
     /// Records a commit that could not wait for its group, and so does not measure the load.
     pub(crate) fn record_early(&mut self) {
-        self.record(self.callers, self.size);
+        self.schedule(self.callers, self.size, self.delay_max);
     }
 }

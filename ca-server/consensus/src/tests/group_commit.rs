@@ -82,3 +82,15 @@ async fn neither_a_short_burst_nor_a_lone_caller_is_delayed() {
         assert_eq!(latency(&cluster, issue(count)).await, SYNC, "{count}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_of_renewals_at_most_triples_the_median_latency() {
+    let cluster = one_server().await;
+    let renew = async |number: u32| {
+        sleep(MS * number).await;
+        latency(&cluster, issue(1)).await
+    };
+    let mut latencies = join_all((0..600).map(renew)).await;
+    latencies.sort();
+    assert!(latencies[300] <= SYNC * 3, "{:?}", latencies[300]);
+}

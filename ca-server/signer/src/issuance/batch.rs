@@ -2,7 +2,7 @@
 //!
 //! A `Committed` is created only in this module, after this server has applied the command that accepted the intent. It
 //! is not `Clone` and is never stored. Intents are only held back for batching while an earlier command is being
-//! committed, or under sustained load ([`GroupCommit`]). `mintmark_state` decides whether an intent is accepted, and
+//! committed, or on a busy leader ([`GroupCommit`]). `mintmark_state` decides whether an intent is accepted, and
 //! `release` signs the SVID.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use mintmark_consensus::{Consensus, GroupCommit, ProposeError};
+use mintmark_consensus::{Consensus, GroupCommit, ProposeError, RaftRole};
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::raft::v1::{
@@ -207,6 +207,7 @@ impl IntentBatcher {
         let (queue, jobs) = mpsc::channel(QUEUE_MAX);
         let worker = BatchWorker {
             propose,
+            consensus: consensus.clone(),
             shedder: Arc::clone(&shedder),
             clock: Arc::clone(&host.clock),
             jobs,
@@ -332,6 +333,7 @@ type Proposer = Box<dyn Fn(IssueBatch, Option<Actor>) -> Proposal + Send>;
 
 struct BatchWorker {
     propose: Proposer,
+    consensus: Consensus,
     shedder: Arc<dyn LoadShedder>,
     clock: Arc<dyn Clock>,
     jobs: mpsc::Receiver<IntentGroup>,
@@ -457,6 +459,10 @@ impl BatchWorker {
             return None;
         }
         let due = self.pipeline.group.hold_until(self.pending.len())?;
+        // A follower's command waits in the leader's queue instead.
+        if self.consensus.role() != RaftRole::Leader {
+            return None;
+        }
         // The expected callers may be waiting for these slots.
         for job in &mut self.pending {
             job.slot = None;

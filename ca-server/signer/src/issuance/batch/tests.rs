@@ -123,9 +123,9 @@ async fn steady_callers_share_each_command_and_a_lone_caller_is_not_delayed() {
         }
     };
     let started = Instant::now();
-    join_all((1..=8).map(call_repeatedly)).await;
-    // The slowest caller needs 1 s by itself.
-    assert!(started.elapsed() < MS * 1_200, "{:?}", started.elapsed());
+    join_all([1, 1, 1, 2, 2, 2, 3, 3].map(call_repeatedly)).await;
+    // The slowest caller needs 500 ms by itself.
+    assert!(started.elapsed() < MS * 700, "{:?}", started.elapsed());
     let commands = bed.commands();
     assert!(commands.len() < 150, "{commands:?}");
     bed.commit(None, 1).await.unwrap();
