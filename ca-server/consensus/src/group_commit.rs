@@ -30,10 +30,16 @@ impl GroupCommit {
     /// Number of SVIDs or enrolments that share a commit well enough to need no delay.
     pub const FULL_SIZE: usize = 32;
 
+    /// Whether the previous commit had more than one caller.
+    #[must_use]
+    pub const fn has_concurrent_callers(&self) -> bool {
+        self.callers > 1
+    }
+
     /// Returns until when to hold a group of this size, or `None` to commit it now.
     #[must_use]
     pub fn hold_until(&self, size: usize) -> Option<Instant> {
-        let expects_more = self.callers > 1 && size < self.size.min(Self::FULL_SIZE);
+        let expects_more = self.has_concurrent_callers() && size < self.size.min(Self::FULL_SIZE);
         self.deadline
             .filter(|deadline| expects_more && *deadline > Instant::now())
     }

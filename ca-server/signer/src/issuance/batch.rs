@@ -43,7 +43,7 @@ const INTENT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// assumed to be skewed.
 const CLOCK_FAULT_MARGIN: Duration = Duration::from_secs(2);
 /// Number of times that the worker yields before building a command, so that pending requests can be read and prepared.
-/// This produces larger batches on a busy server, and takes only microseconds on an idle server.
+/// This produces larger batches on a busy server. A lone caller skips it, because each yield polls the network.
 const YIELDS_BEFORE_BATCH: usize = 3;
 /// Maximum number of intents in flight. This allows 13,000 intents per second at a commit latency of 300 ms.
 const IN_FLIGHT_INTENTS_MAX: usize = 4096;
@@ -500,9 +500,13 @@ impl BatchWorker {
     }
 
     async fn propose_pending(&mut self) {
-        for _ in 0..YIELDS_BEFORE_BATCH {
-            tokio::task::yield_now().await;
-            self.take_waiting();
+        let is_busy = self.pending.len() + self.pipeline.commands.len() > 1
+            || self.pipeline.group.has_concurrent_callers();
+        if is_busy {
+            for _ in 0..YIELDS_BEFORE_BATCH {
+                tokio::task::yield_now().await;
+                self.take_waiting();
+            }
         }
         self.drop_stale();
         while !self.pending.is_empty() && self.pipeline.has_room() {
