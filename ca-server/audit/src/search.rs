@@ -22,6 +22,7 @@ use mintmark_events::query::LeafQuery;
 use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_proto::mintmark::audit::v1::{Gap, GapKind, Leaf};
 use mintmark_runtime::disk::Disk;
+use mintmark_runtime::task::periodic::LoopWaker;
 use mintmark_state::erased::stored_hash;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
@@ -53,8 +54,10 @@ mod window;
 
 /// Number of leaves per segment, chosen so that an offset fits in two bytes.
 pub const LEAVES_PER_SEGMENT: u32 = 1 << 16;
-/// Pause between index updates while the log is growing.
-const LINGER: Duration = Duration::from_millis(20);
+/// How long new leaves are batched before indexing, unless a query needs them.
+const LINGER: Duration = Duration::from_secs(2);
+/// Pause between the rebuilds of two segments.
+const REBUILD_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum time to wait for a restarted server to replay its log.
 const REPLAY_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Delay before retrying after missing leaves or a disk error.
@@ -118,6 +121,7 @@ pub struct SearchIndex {
     shared: Arc<Mutex<IndexedLeaves>>,
     /// The size of the log up to which searches can run.
     size: watch::Sender<u64>,
+    updater_waker: LoopWaker,
     /// Objects of the archive's index that searches found missing or altered.
     damaged_objects: Arc<Mutex<BTreeSet<IndexObject>>>,
     /// Serializes rebuilds, so that an earlier one cannot restore the terms of erased leaves.
@@ -177,6 +181,7 @@ impl SearchIndex {
             })),
             // The file's contents are not used until they have been checked against the log.
             size: watch::Sender::new(0),
+            updater_waker: LoopWaker::new(),
             damaged_objects: Arc::default(),
             rebuild_lock: Arc::default(),
         };
@@ -298,6 +303,9 @@ impl SearchIndex {
     /// Waits until the index covers the log's current size.
     async fn caught_up(&self) -> Result<u64, SearchError> {
         let size = self.leaves.head().size;
+        if *self.size.borrow() < size {
+            self.updater_waker.wake();
+        }
         let mut sizes = self.size.subscribe();
         let reached = sizes.wait_for(|indexed| *indexed >= size);
         match tokio::time::timeout(CATCH_UP_WAIT_MAX, reached).await {
@@ -595,12 +603,17 @@ impl IndexUpdater {
                     }
                     match self.upgrade_next_segment().await {
                         Ok(true) => {}
-                        Ok(false) => self.index.leaves.wait_for_growth(size).await,
+                        Ok(false) => {
+                            self.index.leaves.wait_for_growth(size).await;
+                            let _ =
+                                tokio::time::timeout(LINGER, self.index.updater_waker.wait()).await;
+                            continue;
+                        }
                         Err(error) => {
                             tracing::debug!(%error, "failed to rebuild a segment of the search index")
                         }
                     }
-                    tokio::time::sleep(LINGER).await;
+                    tokio::time::sleep(REBUILD_PAUSE).await;
                 }
                 Err(SearchError::Leaves(LeavesError::NotFetchedYet(leaf))) => {
                     tracing::debug!(leaf, "audit events are still being fetched");
