@@ -2,7 +2,7 @@
 //!
 //! - Hashes are stored separately from the leaves, so that a leaf altered later can be identified.
 //! - At the head of the log, hashes are recorded only if they match the root in the replicated state.
-//! - Recording lags the log by less than a second and never blocks it.
+//! - Recording lags the log by up to five seconds, or half a second if a reader is waiting, and never blocks it.
 //! - The tiles of released leaves are removed, and read from the archive when a client needs them.
 
 mod release;
@@ -25,6 +25,7 @@ use mintmark_consensus::store::database::{
 use mintmark_consensus::store::record::RecordDamage;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::task::periodic::LoopWaker;
 use mintmark_state::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{
     TileHashReader, TileReadError, TileReader, tile_containing_node,
@@ -52,6 +53,10 @@ const FRONTIER: &str = "frontier";
 /// How long new leaves are batched before recording. Each write costs two syncs on the disk that also holds the Raft
 /// log.
 const LINGER: Duration = Duration::from_millis(500);
+/// How much longer they are batched while no reader needs their hashes.
+const UNREAD_LINGER: Duration = Duration::from_millis(4_500);
+/// Time limit for recording the last batch at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before retrying missing leaves.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -100,6 +105,7 @@ struct Shared {
     disk: Arc<dyn Disk>,
     edge: Mutex<TreeEdge>,
     size: watch::Sender<u64>,
+    recorder_waker: LoopWaker,
     /// Serializes writes of tiles.
     writing: tokio::sync::Mutex<()>,
 }
@@ -129,6 +135,7 @@ impl HashStore {
         let edge = TreeEdge::load(&database.read()?)?;
         let shared = Arc::new(Shared {
             size: watch::Sender::new(edge.frontier.size()),
+            recorder_waker: LoopWaker::new(),
             database: Arc::new(database),
             disk,
             edge: Mutex::new(edge),
@@ -163,6 +170,9 @@ impl HashStore {
 
     /// Waits until the hashes of `size` leaves are recorded. Cancel safe.
     pub async fn wait_for_size(&self, size: u64) {
+        if self.size() < size {
+            self.shared.recorder_waker.wake();
+        }
         let mut sizes = self.shared.size.subscribe();
         // The channel cannot close, because `self` holds the sender.
         let _ = sizes.wait_for(|now| *now >= size).await;
@@ -493,19 +503,21 @@ impl HashRecorder {
 
     /// Runs until `shutdown`, or until the local leaves diverge from the cluster's.
     pub async fn run(self, shutdown: CancellationToken) {
-        let _ = shutdown.run_until_cancelled(self.record()).await;
-    }
-
-    async fn record(&self) {
-        loop {
-            match self.catch_up().await {
+        while let Some(outcome) = shutdown.run_until_cancelled(self.catch_up()).await {
+            match outcome {
                 Ok(()) => {
-                    self.leaves.wait_for_growth(self.hashes.size()).await;
-                    tokio::time::sleep(LINGER).await;
+                    let due = shutdown.run_until_cancelled(self.wait_for_batch()).await;
+                    if due.is_none() {
+                        // After a failure, the next start records these hashes.
+                        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.catch_up()).await;
+                        return;
+                    }
                 }
                 Err(HashesError::Leaves(LeavesError::NotFetchedYet(leaf))) => {
                     tracing::debug!(leaf, "audit events are still being fetched");
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    shutdown
+                        .run_until_cancelled(tokio::time::sleep(RETRY_PAUSE))
+                        .await;
                 }
                 Err(error) => {
                     // From now on, readers compute hashes from the leaves. The server keeps running unless a disk write
@@ -515,6 +527,13 @@ impl HashRecorder {
                 }
             }
         }
+    }
+
+    async fn wait_for_batch(&self) {
+        self.leaves.wait_for_growth(self.hashes.size()).await;
+        tokio::time::sleep(LINGER).await;
+        let needed = self.hashes.shared.recorder_waker.wait();
+        let _ = tokio::time::timeout(UNREAD_LINGER, needed).await;
     }
 
     pub(crate) async fn catch_up(&self) -> Result<(), HashesError> {

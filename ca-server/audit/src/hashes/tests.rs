@@ -151,7 +151,7 @@ async fn leaves_that_are_not_those_of_the_cluster_are_not_recorded() {
     );
     assert_eq!(hashes.size(), 3);
     // The keeper returns instead of spinning.
-    keeper.record().await;
+    keeper.run(CancellationToken::new()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,4 +187,27 @@ async fn a_full_disk_stops_recording_and_nothing_else() {
     ));
     assert_eq!(hashes.size(), 2);
     assert_eq!(hashes.leaf_hashes(0, 3).await.unwrap().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hashes_are_batched_until_a_reader_a_deadline_or_shutdown() {
+    let (log, hashes) = (FakeLog::new(0), open(&SimDisk::new(1)));
+    let tasks = mintmark_runtime::task::Tasks::new();
+    tasks.spawn(
+        "recorder",
+        keeper(&log, &hashes).run(tasks.cancellation_token()),
+    );
+    tokio::time::sleep(LINGER).await;
+    log.append(1);
+    tokio::time::sleep(LINGER * 2).await;
+    assert_eq!(hashes.size(), 0);
+    tokio::time::timeout(LINGER, hashes.wait_for_size(1))
+        .await
+        .unwrap();
+    log.append(1);
+    tokio::time::sleep(LINGER * 2 + UNREAD_LINGER).await;
+    assert_eq!(hashes.size(), 2);
+    log.append(1);
+    assert!(tasks.shutdown(Duration::from_secs(1)).await.is_empty());
+    assert_eq!(hashes.size(), 3);
 }
