@@ -40,8 +40,9 @@ pub type ServerStream =
 const STREAM_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The longest silence on a stream. An agent needs the rest of five seconds to get a withdrawal from another server.
 pub const HEARTBEAT_INTERVAL_MS: u32 = 3_000;
-/// Heartbeats are aligned to multiples of this period, so that an idle server wakes up once for many streams.
-const HEARTBEAT_ALIGNMENT_MS: u64 = 100;
+/// Heartbeats are aligned to multiples of this period, so that an idle server wakes up once for many streams. A longer
+/// period would make requests wait behind a large fleet's heartbeats.
+const HEARTBEAT_ALIGNMENT_MS: u64 = 500;
 /// The average interval at which this server's agents fetch the statement for a new bundle.
 const STATEMENT_INTERVAL_MS: u32 = 30;
 
