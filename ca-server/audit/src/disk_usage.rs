@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mintmark_consensus::store::LEAVES_FILE;
 use mintmark_proto::mintmark::cluster::v1::LogGrowth;
-use mintmark_runtime::disk::Disk;
+use mintmark_runtime::disk::{Disk, without_blocking_other_tasks};
 
 use super::hashes::HASHES_FILE;
 use super::search::{SEARCH_FILE, SearchIndex};
@@ -37,7 +37,10 @@ impl LogDiskUsage {
     pub fn total_bytes(&self) -> u64 {
         let [hashes, search] = [HASHES_FILE, SEARCH_FILE].map(|file| self.folder.join(file));
         let files = [&self.leaves, &hashes, &search];
-        let sizes = files.map(|file| self.disk.allocated_bytes(file).unwrap_or(0));
+        // Otherwise, each call would move the runtime's tasks to yet another thread.
+        let sizes = without_blocking_other_tasks(|| {
+            files.map(|file| self.disk.allocated_bytes(file).unwrap_or(0))
+        });
         sizes.into_iter().fold(0, u64::saturating_add)
     }
 

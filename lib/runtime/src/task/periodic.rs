@@ -6,11 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::sleep::sleep_until_or_forever;
+
+/// The most that a period is shortened to cancel drift.
+const DRIFT_MAX: Duration = Duration::from_millis(100);
 
 /// A handle for waking a loop. Clones wake the same loop, and multiple wake-ups before the next run are coalesced.
 #[derive(Clone, Debug, Default)]
@@ -41,13 +45,20 @@ impl LoopWaker {
         min_interval: Duration,
         token: CancellationToken,
     ) {
+        let mut earliest = Instant::now();
         loop {
             tokio::select! {
                 () = token.cancelled() => return,
                 more = wait_for_change() => if !more { return },
             }
+            // An isolated change needs no timer.
+            if Instant::now() < earliest {
+                tokio::time::sleep_until(earliest).await;
+                // This run also covers the changes during the pause.
+                let _ = wait_for_change().now_or_never();
+            }
             self.wake();
-            tokio::time::sleep(min_interval).await;
+            earliest = Instant::now() + min_interval;
         }
     }
 }
@@ -68,6 +79,7 @@ impl LoopWaker {
 #[derive(Debug)]
 pub struct PeriodicSchedule {
     period: Duration,
+    created_at: Instant,
     loop_waker: LoopWaker,
     token: CancellationToken,
     wait_for_next_run: Option<Instant>,
@@ -80,6 +92,7 @@ impl PeriodicSchedule {
     pub fn new(period: Duration, loop_waker: LoopWaker, token: CancellationToken) -> Self {
         Self {
             period,
+            created_at: Instant::now(),
             loop_waker,
             token,
             wait_for_next_run: Some(Instant::now()),
@@ -92,13 +105,20 @@ impl PeriodicSchedule {
         let due = self
             .wait_for_next_run
             .take()
-            .or_else(|| Instant::now().checked_add(self.period));
+            .or_else(|| Instant::now().checked_add(self.period_without_drift()));
         tokio::select! {
             biased;
             () = self.token.cancelled() => false,
             () = self.loop_waker.wait() => true,
             () = sleep_until_or_forever(due) => true,
         }
+    }
+
+    /// Cancels timer lateness and short run times, so that loops that started together keep sharing a thread's wake-up.
+    fn period_without_drift(&self) -> Duration {
+        let step = (self.period / 10).min(DRIFT_MAX).as_nanos().max(1);
+        let drift = u64::try_from(self.created_at.elapsed().as_nanos() % step).unwrap_or(0);
+        self.period.saturating_sub(Duration::from_nanos(drift))
     }
 
     /// Schedules the next run after `delay` instead of the period, to retry ([`crate::backoff`]) or to meet a known
@@ -130,6 +150,17 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert!(periodic.next().await);
         assert_eq!(began.elapsed(), PERIOD + Duration::from_secs(5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_runs_cause_no_drift() {
+        let (mut periodic, _wake, _token) = schedule();
+        let began = Instant::now();
+        for run in 0..3 {
+            assert!(periodic.next().await);
+            assert_eq!(began.elapsed(), PERIOD * run);
+            tokio::time::sleep(Duration::from_millis(7)).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]
