@@ -152,6 +152,8 @@ pub struct RawKek {
     pub passphrase_file: Option<PathBuf>,
     /// Name of a systemd credential that holds a passphrase.
     pub passphrase_credential: Option<String>,
+    /// Key or passphrase files that the operator confirms to be on persistent storage.
+    pub durable_files: Vec<PathBuf>,
     /// Named keys, each of which wraps a copy of the KEK.
     pub services: BTreeMap<String, KeyConfig>,
 }

@@ -153,6 +153,7 @@ class Guides(unittest.TestCase):
         migrate = "mintmark cluster migrate-kek --to local"
         self.shell(f"""sed -i 's|credential = .*|file = "/var/tmp/kek"|' {CONFIG}""")
         self.assertNotEqual(self.machines.types("ca1", migrate)[0], 0)
+        self.assertIn("`kek.durable_files`", self.machines.findings("ca1")["kek-migration"]["fix"])
         self.shell(f"sed -i 's|/var/tmp|/var/lib/mintmark/keys|' {CONFIG}; {migrate}")
         self.restart()
 

@@ -79,6 +79,7 @@ pub struct Config {
     /// OpenID discovery for external token verifiers.
     pub openid: Option<OpenIdListener>,
     pub kek: KekSource,
+    pub kek_durable_files: Vec<PathBuf>,
     /// Named keys, each of which wraps a copy of the KEK.
     pub kek_services: BTreeMap<String, KeyConfig>,
     /// The configured TTLs, checked for consistency.
@@ -205,6 +206,7 @@ impl Config {
         Ok(KekSettings {
             local: self.kek.clone(),
             services,
+            durable_files: self.kek_durable_files.clone(),
             tables: self.kek_services.clone(),
             credentials_dir: self
                 .environment
@@ -276,6 +278,7 @@ impl RawConfig {
                     limits,
                     openid,
                     kek,
+                    kek_durable_files: self.kek.durable_files.clone(),
                     kek_services: self.kek.services.clone(),
                     ttl,
                     pq,

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use mintmark_cli_common::context::Context;
 use mintmark_runtime::disk::{
-    Device, Disk, DiskLock, DiskSpace, FileOwner, InsecureFolder, StoreBackend, UntrustedFile,
+    Device, Disk, DiskLock, DiskSpace, FileOwner, FileStatus, InsecureFolder, StoreBackend,
+    UntrustedFile,
 };
 use zeroize::Zeroizing;
 
@@ -138,6 +139,7 @@ impl Disk for CredentialDisk {
         find_insecure_folder(path: &Path) -> Option<InsecureFolder>;
         is_volume_root(folder: &Path) -> bool;
         read_untrusted_file(path: &Path, length_max: u64, follow_symlinks: bool) -> io::Result<UntrustedFile>;
+        file_status(path: &Path) -> io::Result<FileStatus>;
         owner(path: &Path) -> io::Result<FileOwner>;
         change_owner(folder: &Path, owner: FileOwner) -> io::Result<()>;
         label_for_containers(folder: &Path) -> io::Result<()>;

@@ -68,8 +68,8 @@ Example:
 First edit `kek` in each server's configuration file. Each server reads that section again, and reseals its vault. A
 server switches to key services only after each of them has wrapped and unwrapped the new key. Run the command again
 after you add or remove a key service. A credential, Secret or environment variable replaces the previous key only after
-a restart has proved it. An incomplete migration stays pending until it succeeds or you cancel it. See
-`mintmark help guides/auto-unseal`.
+a restart has proved it, and a file outside `keys_dir` only once it is listed in `kek.durable_files`. An incomplete
+migration stays pending until it succeeds or you cancel it. See `mintmark help guides/auto-unseal`.
 
 Examples:
   mintmark cluster migrate-kek --to key-services

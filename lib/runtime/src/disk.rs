@@ -68,6 +68,15 @@ pub struct UntrustedFile {
     pub modified_unix_secs: Option<i64>,
 }
 
+/// The result of [`Disk::file_status`].
+#[derive(Clone, Debug)]
+pub struct FileStatus {
+    /// Changes when the file is written again, even with the same contents.
+    pub version: String,
+    /// Whether the path is a symbolic link or mount point, so that the contents are not stored in its directory.
+    pub is_alias: bool,
+}
+
 /// The capacity of a file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
@@ -241,6 +250,14 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// `NotFound`, `PermissionDenied`.
     fn link_target(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         self.permission_bits(path).map(|_| None)
+    }
+
+    /// Identifies the file that `path` refers to.
+    ///
+    /// # Errors
+    /// `NotFound`, `PermissionDenied`, `Unsupported`.
+    fn file_status(&self, _path: &Path) -> io::Result<FileStatus> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Finds a directory at or above `path` that users other than root and this process's user can modify. Such a user

@@ -8,7 +8,7 @@
 //! sealed key pair are updated in one atomic write.
 
 mod copies;
-pub(super) mod lifetime;
+pub(super) mod durability;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,6 +51,8 @@ pub struct KekSettings {
     pub services: KekServices,
     /// The configuration of `services`.
     pub tables: BTreeMap<String, KeyConfig>,
+    /// The files that the operator has confirmed.
+    pub durable_files: Vec<PathBuf>,
     /// The value of `$CREDENTIALS_DIRECTORY`.
     pub credentials_dir: Option<PathBuf>,
 }
@@ -73,6 +75,7 @@ impl KekSettings {
             local,
             services,
             tables: BTreeMap::new(),
+            durable_files: Vec::new(),
             credentials_dir: None,
         }
     }
@@ -394,7 +397,7 @@ struct SealedFile {
     staged_in: Option<String>,
 }
 
-/// Returns the path of the staged vault file, whose key no restart has proved yet.
+/// Returns the path of the staged vault file, whose key is neither proved nor confirmed yet.
 pub(super) fn staged_file(vault_file: &Path) -> PathBuf {
     vault_file.with_added_extension("staged")
 }
@@ -433,7 +436,7 @@ pub(crate) struct SealedKeyPair {
     /// The request time of the migration that wrote the copies or the staged file. A vault file with a local key does
     /// not store this field.
     pub migration_at_ms: Option<i64>,
-    /// For a staged file, the pod, container or boot in which a restart proves nothing about its key.
+    /// For a staged file, the version of the credential that the server last saw.
     pub staged_in: Option<String>,
 }
 
@@ -638,9 +641,10 @@ impl fmt::Debug for SealedKeyPair {
 }
 
 const fn format_with(copies: &[KekCopy]) -> u32 {
-    match copies.is_empty() {
-        true => FORMAT,
-        false => FORMAT_WRAPPED,
+    if copies.is_empty() {
+        FORMAT
+    } else {
+        FORMAT_WRAPPED
     }
 }
 

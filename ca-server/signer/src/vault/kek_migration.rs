@@ -1,7 +1,7 @@
 //! Reseals the vault under another KEK, and tells the operator what to do next (docs/design/keys.md).
 //!
-//! The vault file is replaced only after the new key has been proved. Key services and ordinary files are proved at
-//! once. Any other key seals a staged file first, and is proved when it decrypts that file at a later start.
+//! The vault file is replaced only for key services or a durable local key. Any other key seals a staged file, and both
+//! files unseal the server until a restart proves that key or the operator confirms it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use mintmark_runtime::disk::{Disk, MODE_SECRET};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 
-use super::kek::lifetime::KeyLifetime;
+use super::kek::durability::Durability;
 use super::kek::{KekError, KekSettings, SealedKeyPair, staged_file};
 use super::kek_keeper::LoadSettings;
 use super::next_start::try_local_key;
@@ -26,10 +26,12 @@ const PROOF_VALIDITY: Duration = Duration::from_mins(15);
 
 const USE_KEY_FILE: &str = "set `kek.file` to a new file in its `keys_dir` as the only local key, and run `mintmark \
     cluster migrate-kek --to local`, which applies to all servers";
+const PROVE_BY_RESTART: &str = "make sure that the original exists, then restart this server; on Kubernetes, delete \
+    its pod. If this report persists, see `mintmark help guides/auto-unseal`";
 
 enum Outcome {
     Resealed(Box<Protection>),
-    /// The vault already uses the configured key, but the server sees only a copy of it.
+    /// The vault already uses the configured key, which is not known to be durable.
     Skipped,
     Cancelled,
 }
@@ -146,6 +148,14 @@ impl Vault {
         migration: KekMigration,
         load_settings: LoadSettings<'_>,
     ) -> Result<Outcome, Obstacle> {
+        // After a start without the staged key, a different copy of it may date from that start instead of the next.
+        if self.kek_health().migration_at_ms == 0
+            && !self.has_just_opened_staged()
+            && let Some(mut staged) = self.protection().sealed.read_staged(&*host.disk)
+            && staged.staged_in.take().is_some()
+        {
+            staged.write(&*host.disk)?;
+        }
         let pair = self.lock().pair.clone();
         let outcome = match pair {
             _ if migration.cancel => self.cancel(host, load_settings).await?,
@@ -244,27 +254,21 @@ impl Vault {
                  before any restart",
             ));
         }
-        let instance = match settings.local_lifetime(&*host.disk, &self.file) {
-            KeyLifetime::Process => None,
-            KeyLifetime::Instance(id) => Some(id),
-            KeyLifetime::Durable => {
-                settings
-                    .local
-                    .create_if_absent(&*host.disk, &*host.entropy)?;
-                let sealed = match self.stored_under(host, &settings).await {
-                    Some(stored) => stored,
-                    None => seal_locally(host, &self.file, pair, &settings)?,
-                };
-                return Ok(Outcome::Resealed(Box::new(Protection { sealed, settings })));
+        let (key, disk) = (&settings.local, &*host.disk);
+        key.create_if_absent(disk, &*host.entropy)?;
+        let durability = settings.durability(key, disk, &self.file);
+        let sealed = match (durability, self.stored_under(host, &settings).await) {
+            (Durability::Durable, Some(stored)) => stored,
+            (Durability::Durable, None) => seal_locally(host, &self.file, pair, &settings)?,
+            (_, Some(stored)) if stored.has_same_kek(&self.protection().sealed) => {
+                return Ok(Outcome::Skipped);
+            }
+            (durability, _) => {
+                self.stage_or_promote(host, pair, &settings, durability, migration)
+                    .await?
             }
         };
-        match self.stored_under(host, &settings).await {
-            Some(stored) if stored.has_same_kek(&self.protection().sealed) => Ok(Outcome::Skipped),
-            _ => {
-                self.stage_or_promote(host, pair, settings, instance, migration)
-                    .await
-            }
-        }
+        Ok(Outcome::Resealed(Box::new(Protection { sealed, settings })))
     }
 
     /// Returns the vault file if the local key already decrypts it.
@@ -278,10 +282,10 @@ impl Vault {
         &self,
         host: &Host,
         pair: &VaultKeyPair,
-        settings: KekSettings,
-        instance: Option<String>,
+        settings: &KekSettings,
+        durability: Durability,
         migration: KekMigration,
-    ) -> Result<Outcome, Obstacle> {
+    ) -> Result<SealedKeyPair, Obstacle> {
         let mut staged = self.protection().sealed.read_staged(&*host.disk);
         if let Some(file) = &staged
             && try_local_key(host, file, &settings.local).await.is_err()
@@ -289,38 +293,43 @@ impl Vault {
             staged = None;
         }
         let (request, is_same_key) = (Some(migration.requested_at_ms), staged.is_some());
-        let is_staged = staged
-            .as_ref()
-            .is_some_and(|file| file.staged_in == instance && file.migration_at_ms == request);
-        if let Some(staged) = staged
-            && self.has_just_opened_staged()
-            && (instance.is_none() || staged.staged_in != instance)
-        {
-            let sealed = staged.promote(&self.file);
-            return Ok(Outcome::Resealed(Box::new(Protection { sealed, settings })));
-        }
-        let has_fallback = self.previous_key_works(host, &settings).await;
-        let next_step = match (has_fallback, &instance) {
-            (true, None) => "make sure that the original exists, then restart this server".to_owned(),
-            (true, Some(_)) => "make sure that the original exists, then recreate this server's pod or container, or \
-                else reboot its machine".to_owned(),
-            (false, _) => USE_KEY_FILE.to_owned(),
+        let last_copy = staged.as_ref().and_then(|file| file.staged_in.as_ref());
+        let (copy, is_fresh) = match &durability {
+            Durability::NeedsNewCopy(copy) => {
+                (Some(copy), last_copy.is_some_and(|last| last != copy))
+            }
+            _ => (None, durability == Durability::NeedsRestart),
         };
+        let is_staged =
+            last_copy == copy && staged.as_ref().and_then(|file| file.migration_at_ms) == request;
+        if let Some(staged) = staged.filter(|_| is_fresh && self.has_just_opened_staged()) {
+            return Ok(staged.promote(&self.file));
+        }
+        let has_fallback = self.previous_key_works(host, settings).await;
         // Never overwrite the only file that is known to open.
         if !is_staged && (has_fallback || is_same_key || self.lock().staged_opened_at.is_none()) {
-            let mut staged = seal_locally(host, &staged_file(&self.file), pair, &settings)?;
-            (staged.staged_in, staged.migration_at_ms) = (instance, request);
+            let mut staged = seal_locally(host, &staged_file(&self.file), pair, settings)?;
+            (staged.staged_in, staged.migration_at_ms) = (copy.cloned(), request);
             if !is_same_key {
                 self.lock().staged_opened_at = None;
             }
             staged.write(&*host.disk)?;
         }
+        let key = &settings.local;
+        let mut problem = format!("{key} may be a temporary copy");
         // The CLI of release 0.4 shows only the problem, so the warning belongs there.
-        let detail = match has_fallback {
-            true => "no restart has proved that its original exists",
-            false => "the previous key cannot be verified either, so do not restart this server",
+        if !has_fallback {
+            problem +=
+                ", and the previous key cannot be verified either, so do not restart this server";
+        }
+        let next_step = match durability {
+            Durability::NeedsConfirmation => format!(
+                "if that file outlasts a reboot and the replacement of any container, add \"{key}\" to the list \
+                 `kek.durable_files`, and repeat the migration. Otherwise, {USE_KEY_FILE}"
+            ),
+            _ if has_fallback => PROVE_BY_RESTART.to_owned(),
+            _ => USE_KEY_FILE.to_owned(),
         };
-        let problem = format!("{} is a temporary copy, and {detail}", settings.local);
         Err(Obstacle::new(problem, &next_step))
     }
 
@@ -338,10 +347,11 @@ impl Vault {
         let (Ok(stored), previous) = (self.read_stored(host), self.protection()) else {
             return false;
         };
-        let settings = match stored.is_wrapped() {
-            true => settings,
-            false if self.has_durable_key(host, &previous.settings) => &previous.settings,
-            false => return false,
+        let settings = match settings.durability(&previous.settings.local, &*host.disk, &self.file)
+        {
+            _ if stored.is_wrapped() => settings,
+            Durability::Durable => &previous.settings,
+            _ => return false,
         };
         self.try_keys(host, &stored, settings).await.is_ok()
     }
@@ -358,9 +368,12 @@ fn seal_locally(
 }
 
 fn advice_after_reseal(protection: &Protection) -> String {
-    match protection.sealed.is_wrapped() {
-        true => "remove any local key from `kek` and from the unit or chart. Once `mintmark doctor` passes on every server, \
-            delete the old local keys; keep the credentials of the key services".to_owned(),
-        false => format!("keep {}, which is now the only key, and remove `kek.services` from the configuration", protection.settings.local),
+    if protection.sealed.is_wrapped() {
+        return "remove any local key from `kek` and from the unit or chart. Once `mintmark doctor` passes on every server, \
+            delete the old local keys; keep the credentials of the key services".to_owned();
     }
+    let key = &protection.settings.local;
+    format!(
+        "keep {key}, which is now the only key, and remove `kek.services` from the configuration"
+    )
 }

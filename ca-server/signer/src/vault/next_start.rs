@@ -7,7 +7,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 
 use super::Vault;
-use super::kek::lifetime::KeyLifetime;
+use super::kek::durability::Durability;
 use super::kek::{KekSettings, KekSource, SealedKeyPair};
 use super::kek_keeper::LoadSettings;
 
@@ -38,15 +38,12 @@ impl Vault {
         {
             key = try_local_key(host, &staged, &settings.local).await.or(key);
         }
+        let durability = settings.durability(&settings.local, &*host.disk, &self.file);
         Ok(UnsealCheck {
             key: key?,
-            unverified: !stored.is_wrapped() && !self.has_durable_key(host, &settings),
+            unverified: !stored.is_wrapped() && durability != Durability::Durable,
             ..UnsealCheck::default()
         })
-    }
-
-    pub(super) fn has_durable_key(&self, host: &Host, settings: &KekSettings) -> bool {
-        settings.local_lifetime(&*host.disk, &self.file) == KeyLifetime::Durable
     }
 
     /// Reads the vault file again. It may have been damaged, or replaced by a write that reported a failure.

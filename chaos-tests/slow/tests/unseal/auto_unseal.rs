@@ -133,7 +133,7 @@ fn a_running_cluster_migrates_in_both_directions_with_one_command() {
 
 /// Starts a server with a copy of the credential store, as systemd does.
 fn start_with_credentials(site: &mut Site) {
-    site.run("a", "rm -rf given; cp -a store given");
+    site.run("a", "rm -rf given; cp -r store given");
     let directory = site.path("given").display().to_string();
     site.environment = vec![("CREDENTIALS_DIRECTORY".to_owned(), directory)];
     site.start("a");
@@ -149,6 +149,9 @@ fn a_credential_replaces_a_key_only_after_a_restart_has_proved_it() {
         site.run("a", "mkdir store; head -c 32 /dev/urandom >store/kek");
         start_with_credentials(site);
         site.refuses("a", TO_LOCAL, &["pending", "then restart", "--cancel"]);
+        // A restarted container keeps its copy of a Secret.
+        site.restart("a");
+        site.wait_for_finding("a", "kek-migration", "warning", "delete its pod");
         site.run("a", "grep -q copies a/keys/vault.key");
         site.kill("a");
         start_with_credentials(site);
@@ -170,6 +173,17 @@ fn a_credential_replaces_a_key_only_after_a_restart_has_proved_it() {
         site.wait_for_finding("a", "unseal", "ok", "a/keys/new");
         site.kill("a");
         start_with_credentials(site);
+
+        let outside = site.path("outside");
+        let file = format!("[kek]\nfile = {outside:?}\n");
+        site.configure("a", &file);
+        site.refuses("a", TO_LOCAL, &["pending", "`kek.durable_files`"]);
+        site.restart("a");
+        site.wait_until_issuing("a");
+        site.wait_for_finding("a", "kek-migration", "warning", "`kek.durable_files`");
+        site.configure("a", &format!("{file}durable_files = [{outside:?}]\n"));
+        site.run("a", TO_LOCAL);
+        site.wait_for_finding("a", "unseal", "ok", "outside");
 
         site.run("a", "sed -i '/^keys_dir/s/keys.$/moved-&/' $CONFIG");
         site.refuses("a", TO_LOCAL, &["now puts `keys_dir`"]);

@@ -29,12 +29,11 @@ fn pending_migration_finding(kek: &KekHealth) -> Finding {
         "" => "fix the problem",
         step => step,
     };
-    let (subject, fix) = match kek.migration_cancelled {
-        true => ("the cancellation of a migration", step.to_owned()),
-        false => (
-            "a migration",
-            format!("{step}. To cancel, run `mintmark cluster migrate-kek --cancel`"),
-        ),
+    let (subject, fix) = if kek.migration_cancelled {
+        ("the cancellation of a migration", step.to_owned())
+    } else {
+        let fix = format!("{step}. To cancel, run `mintmark cluster migrate-kek --cancel`");
+        ("a migration", fix)
     };
     let what = format!(
         "{subject} of the key-encryption key is pending: {}",
@@ -67,8 +66,9 @@ fn unseal_finding(check: &UnsealCheck) -> Finding {
         return Finding::ok("unseal", what);
     }
     Finding::new("unseal", Severity::Info, format!("{what}, if its original is unchanged"))
-        .with_reason("the server sees only a copy of a credential, Secret or environment variable")
-        .fix("check the original before a restart; for a systemd credential, run `sudo mintmark doctor` on that machine")
+        .with_reason("a credential, Secret or environment variable is only a copy, and a file outside `keys_dir` may be one")
+        .fix("check the original before a restart; for a systemd credential, run `sudo mintmark doctor` on that machine. \
+              If it is a file on persistent storage, list it in `kek.durable_files`")
 }
 
 fn copy_finding(copy: &KekCopy, is_sealed: bool, has_spare: bool) -> Finding {

@@ -26,7 +26,8 @@ use tokio::task::block_in_place;
 use tokio::time::Instant;
 
 use super::{
-    Device, Disk, DiskLock, DiskSpace, FileOwner, InsecureFolder, StoreBackend, UntrustedFile,
+    Device, Disk, DiskLock, DiskSpace, FileOwner, FileStatus, InsecureFolder, StoreBackend,
+    UntrustedFile,
 };
 use crate::task::is_priority_thread;
 
@@ -211,6 +212,7 @@ impl Disk for DaemonDisk {
         fn length(path: &Path) -> io::Result<u64>;
         fn allocated_bytes(path: &Path) -> io::Result<u64>;
         fn link_target(path: &Path) -> io::Result<Option<PathBuf>>;
+        fn file_status(path: &Path) -> io::Result<FileStatus>;
         fn owner(path: &Path) -> io::Result<FileOwner>;
         fn exists(path: &Path) -> io::Result<bool>;
         fn list(path: &Path) -> io::Result<Vec<String>>;

@@ -18,8 +18,8 @@ use nix::fcntl::{Flock, FlockArg, OFlag};
 use rustix::fs::{XattrFlags, setxattr, statvfs};
 
 use super::{
-    Device, Disk, DiskLock, DiskSpace, FileOwner, InsecureFolder, MODE_PARENT_DIRECTORY,
-    MODE_SECRET, READ_LEN_MAX, StoreBackend, UntrustedFile,
+    Device, Disk, DiskLock, DiskSpace, FileOwner, FileStatus, InsecureFolder,
+    MODE_PARENT_DIRECTORY, MODE_SECRET, READ_LEN_MAX, StoreBackend, UntrustedFile,
 };
 use crate::platform;
 
@@ -163,6 +163,17 @@ impl Disk for OsDisk {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    fn file_status(&self, path: &Path) -> io::Result<FileStatus> {
+        let file = std::fs::metadata(path)?;
+        let is_other_device = file.dev() != std::fs::metadata(path.with_file_name("."))?.dev();
+        let is_mounted = platform::is_mount_point(path).unwrap_or(is_other_device);
+        Ok(FileStatus {
+            // Not the change time, which the kubelet updates whenever it applies `fsGroup`.
+            version: format!("{}.{:09}", file.mtime(), file.mtime_nsec()),
+            is_alias: is_mounted || self.link_target(path)?.is_some(),
+        })
     }
 
     fn find_insecure_folder(&self, path: &Path) -> Option<InsecureFolder> {

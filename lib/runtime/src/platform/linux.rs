@@ -10,6 +10,7 @@ use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::socket::{Backlog, getsockopt, sockopt};
 use nix::time::ClockId;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 /// The program that opens a URL in the user's browser.
 pub const URL_OPENER: &str = "xdg-open";
@@ -20,6 +21,13 @@ pub(crate) const LISTEN_BACKLOG_MAX: Backlog = Backlog::MAXALLOWABLE;
 pub(crate) const AWAKE_CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
 /// Time since boot, including suspend.
 pub(crate) const BOOT_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
+
+/// Returns `None` before Linux 5.8.
+pub(crate) fn is_mount_point(path: &Path) -> Option<bool> {
+    let file = statx(CWD, path, AtFlags::empty(), StatxFlags::empty()).ok()?;
+    let has_flag = |flags: StatxAttributes| flags.contains(StatxAttributes::MOUNT_ROOT);
+    has_flag(file.stx_attributes_mask).then(|| has_flag(file.stx_attributes))
+}
 
 /// Returns the host name. It is read from a file, so that each simulated host can have its own name.
 pub(crate) fn host_name(read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Option<String> {

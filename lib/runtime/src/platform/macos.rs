@@ -64,3 +64,7 @@ pub(crate) fn peer_pidfd(_socket: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
 pub(crate) fn is_all_acknowledged(_socket: &OwnedFd) -> io::Result<bool> {
     Err(io::ErrorKind::Unsupported.into())
 }
+
+pub(crate) const fn is_mount_point(_path: &Path) -> Option<bool> {
+    None
+}

@@ -37,7 +37,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::disk::{Disk, DiskLock, MODE_PARENT_DIRECTORY, READ_LEN_MAX, StoreBackend};
+use crate::disk::{Disk, DiskLock, FileStatus, MODE_PARENT_DIRECTORY, READ_LEN_MAX, StoreBackend};
 use async_trait::async_trait;
 
 use self::disk_model::{DiskChange, DiskModel, LockKind, NameChange, PlannedError};
@@ -348,6 +348,13 @@ impl Disk for SimDisk {
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         self.live()?.list(path)
+    }
+
+    fn file_status(&self, path: &Path) -> io::Result<FileStatus> {
+        Ok(FileStatus {
+            version: format!("{:?}", self.live()?.file_at(path)?),
+            is_alias: false,
+        })
     }
 
     fn permission_bits(&self, path: &Path) -> io::Result<u32> {

@@ -1,11 +1,12 @@
 //! Runs migrations, cancellations, restarts, power cuts, outages and key losses in random order.
 //!
 //! The operator follows the advice that the server prints, deletes every key that it calls obsolete, and never checks
-//! that an original exists. The oracle decrypts the vault with the originals, which the server cannot see.
+//! that an original exists. It confirms only files that are originals.
+//! The oracle decrypts the vault with the originals, which the server cannot see.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use mintmark_identity::entropy::{SeededEntropy, draw_bytes, draw_u64};
 use mintmark_key_services::ErrorKind;
@@ -20,16 +21,19 @@ use crate::testing::START_TIME;
 
 const VAULT: &str = "/data/vault.key";
 /// The original of each local key, and the place where the server reads it.
-const LOCAL_KEYS: [(&str, &str); 7] = [
+const LOCAL_KEYS: [(&str, &str); 8] = [
     ("/data/kek", "/data/kek"),
     ("/etc/kek", "/etc/kek"),
     ("/etc/passphrase", "/etc/passphrase"),
     ("/store/kek", "/credentials/kek"),
     ("/store/passphrase", "/credentials/passphrase"),
     ("/store/variable", "/environment/variable"),
-    ("/store/secret", "/secret/..data/secret"),
+    ("/store/secret", "/pod/secret"),
+    ("/store/scratch", "/pod/scratch"),
 ];
 const KEY_FILE: usize = 0;
+const SECRET: usize = 6;
+const SCRATCH_FILE: usize = 7;
 
 #[derive(Debug, Clone, Copy)]
 struct Config {
@@ -48,7 +52,8 @@ struct World {
     /// Whether the request was reported as complete, after which it must have no further effect.
     is_complete: bool,
     history: Vec<String>,
-    /// Presents copied passphrases as ordinary files, so that the server trusts them as release 0.4 did.
+    durable_files: Vec<PathBuf>,
+    /// Presents copied passphrases as ordinary files.
     disguises_copies: bool,
 }
 
@@ -66,6 +71,7 @@ impl World {
             vault: None,
             request: KekMigration::default(),
             is_complete: true,
+            durable_files: vec!["/etc/passphrase".into()],
             disguises_copies: false,
             history: vec![format!("seed {seed}")],
         };
@@ -119,7 +125,7 @@ impl World {
             (_, "kek" | "secret") => return KekSource::SystemdCredential(path.into()),
             _ if self.disguises_copies => PassphraseSource::File(path.into()),
             (_, "variable") => PassphraseSource::InMemory(self.read(path).map(Into::into)),
-            ("/etc", _) => PassphraseSource::File(path.into()),
+            ("/etc" | "/pod", _) => PassphraseSource::File(path.into()),
             _ => PassphraseSource::SystemdCredential(path.into()),
         };
         KekSource::Passphrase { source, cost }
@@ -130,7 +136,10 @@ impl World {
         for index in (0..2).filter(|index| config.tables[*index]) {
             services.insert(index.to_string(), Arc::new(self.services[index].clone()));
         }
-        KekSettings::new(self.source(LOCAL_KEYS[config.local].1), services)
+        KekSettings {
+            durable_files: self.durable_files.clone(),
+            ..KekSettings::new(self.source(LOCAL_KEYS[config.local].1), services)
+        }
     }
 
     fn set_outages(&mut self, outages: [bool; 2]) {
@@ -174,16 +183,9 @@ impl World {
     /// A restarted container keeps its copy of a Secret; only a new pod gets a new one.
     async fn start(&mut self, new_pod: bool) {
         for (original, copy) in LOCAL_KEYS {
-            if new_pod || !copy.starts_with("/secret") {
+            if new_pod || !copy.starts_with("/pod") {
                 self.put(copy, self.read(original));
             }
-        }
-        if new_pod {
-            let mount = format!(
-                "1 0 8:1 /pods/{} /etc/hosts rw - ext4",
-                draw_u64(&self.random)
-            );
-            self.put("/proc/self/mountinfo", Some(mount.into()));
         }
         let (host, settings) = (self.machine.host(), self.settings(self.config));
         self.vault = Vault::open(&host, Path::new(VAULT), settings).await.ok();
@@ -253,13 +255,18 @@ impl World {
                 .unwrap()
                 .kek_health()
                 .migration_next_step;
-            if advice.contains("set `kek.file`") {
+            let (original, path) = LOCAL_KEYS[self.config.local];
+            if advice.contains("`kek.durable_files`") && original == path {
+                self.durable_files.push(path.into());
+                self.submit(false, false).await;
+                assert!(self.is_complete, "the confirmation failed");
+            } else if advice.contains("set `kek.file`") {
                 self.config.local = KEY_FILE;
                 self.submit(false, false).await;
                 assert!(self.is_complete, "the rescue failed");
-            } else if advice.contains("then restart") || advice.contains("then recreate") {
+            } else if advice.contains("then restart") {
                 let staged = self.config.local;
-                self.restart(advice.contains("recreate")).await;
+                self.restart(self.draw(2) == 0).await;
                 assert!(
                     !self.is_complete || self.config.local == staged,
                     "the migration completed under another key"
@@ -307,7 +314,7 @@ impl World {
             .await;
         if check.problem.is_empty() && !check.unverified {
             assert!(self.opens_with(self.config).await, "{check:?}");
-        } else if self.config.local <= 2 {
+        } else if self.config.local <= 2 && !check.unverified {
             assert!(!self.opens_with(self.config).await, "{check:?}");
         }
     }
@@ -383,6 +390,7 @@ async fn the_model_catches_a_server_that_trusts_a_copy() {
     for seed in 0..40 {
         let mut world = Box::pin(World::new(seed)).await;
         world.disguises_copies = true;
+        world.durable_files = LOCAL_KEYS.map(|(_, copy)| copy.into()).into();
         for _ in 0..30 {
             Box::pin(world.step()).await;
         }
@@ -394,7 +402,7 @@ async fn an_operator_who_follows_the_advice_never_loses_the_vault() {
     let mut unseen = BTreeSet::from([
         "proved by a restart",
         "then restart",
-        "then recreate",
+        "`kek.durable_files`",
         "do not restart this server",
         "keep the current key",
         "the server is sealed",
@@ -411,4 +419,21 @@ async fn an_operator_who_follows_the_advice_never_loses_the_vault() {
         unseen.retain(|event| !world.history.iter().any(|line| line.contains(event)));
     }
     assert!(unseen.is_empty(), "no seed reached {unseen:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_proves_only_a_credential_that_it_delivered() {
+    for key in [SECRET, SCRATCH_FILE] {
+        let mut world = Box::pin(World::new(0)).await;
+        for local in [KEY_FILE, key] {
+            world.config.local = local;
+            Box::pin(world.submit(false, false)).await;
+        }
+        for (local, new_pod) in [(key, false), (KEY_FILE, true), (key, false), (key, true)] {
+            assert!(!world.is_complete);
+            world.config.local = local;
+            Box::pin(world.restart(new_pod)).await;
+        }
+        assert_eq!(world.is_complete, key == SECRET);
+    }
 }

@@ -13,8 +13,8 @@ use mintmark_state::FORMAT_NEWEST;
 
 use super::*;
 use crate::OpenVaultError;
-use crate::kek::lifetime::KeyLifetime;
-use crate::kek::{KekError, KekServices, KekSource};
+use crate::kek::durability::Durability;
+use crate::kek::{KekError, KekSource};
 use crate::testing::{START_TIME, TestSigner};
 
 const FILE: &str = "/data/one.vault";
@@ -341,60 +341,6 @@ async fn a_cancelled_migration_is_not_retried() {
     assert_eq!(stored(&server.host), before);
 }
 
-fn lifetime(host: &Host, key: &Path, vault: &Path) -> KeyLifetime {
-    let mut settings = KekSettings::new(KekSource::File(key.into()), KekServices::new());
-    settings.credentials_dir = Some("/given".into());
-    settings.local_lifetime(&*host.disk, vault)
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_key_file_is_durable_unless_it_is_a_copy_or_on_temporary_storage() {
-    use KeyLifetime::{Durable, Instance, Process};
-    let host = machine(1).host();
-    let table = "1 0 0:1 / / rw shared:1 - overlay overlay rw\n\
-        2 1 8:1 /volume /data rw - ext4 /dev/a rw\n\
-        3 1 8:2 / /other\\040disk rw - xfs /dev/b rw\n\
-        4 1 0:2 / /run rw - tmpfs tmpfs rw\n\
-        5 1 8:1 /pods/1/etc-hosts /etc/hosts rw - ext4 /dev/a rw\n\
-        6 1 8:1 /pods/1/volumes/kubernetes.io~empty-dir/x /scratch rw - ext4 /dev/a rw\n\
-        7 1 8:1 /tmp/systemd-private-1/tmp /tmp rw - ext4 /dev/a rw\n\
-        8 1 8:1 /srv/kek /single rw - ext4 /dev/a rw\n";
-    host.disk
-        .create_dir_all(Path::new("/proc/self"), MODE_DIRECTORY)
-        .unwrap();
-    host.disk
-        .write_atomic(
-            Path::new("/proc/self/mountinfo"),
-            table.as_bytes(),
-            MODE_SECRET,
-        )
-        .unwrap();
-    for (keys, expected) in [
-        (&["/data/kek", "/other disk/kek"][..], Durable),
-        (
-            &[
-                "/given/kek",
-                "/run/credentials/a/kek",
-                "/tmp/kek",
-                "/single",
-            ],
-            Process,
-        ),
-        (
-            &["/etc/kek", "/data/../run/kek", "/scratch/kek"],
-            Instance("/pods/1/etc-hosts".into()),
-        ),
-    ] {
-        for key in keys {
-            assert_eq!(
-                lifetime(&host, Path::new(key), Path::new(FILE)),
-                expected,
-                "{key}"
-            );
-        }
-    }
-}
-
 #[test]
 fn servers_that_share_a_key_path_end_up_with_one_key() {
     let (host, directory) = (Host::os(), tempfile::tempdir().unwrap());
@@ -415,15 +361,13 @@ fn servers_that_share_a_key_path_end_up_with_one_key() {
 }
 
 #[test]
-fn a_mounted_secret_is_recognised_by_its_links() {
+fn a_link_beside_the_vault_is_not_stored_with_it() {
     let (host, directory) = (Host::os(), tempfile::tempdir().unwrap());
-    let (key, vault) = (directory.path().join("kek"), directory.path().join("vault"));
-    assert_eq!(lifetime(&host, &key, &vault), KeyLifetime::Durable);
-    host.disk
-        .replace_with_link(&key, Path::new("..data/kek"))
-        .unwrap();
-    assert!(matches!(
-        lifetime(&host, &key, &vault),
-        KeyLifetime::Instance(_)
-    ));
+    let [file, link, vault] = ["file", "link", "vault"].map(|name| directory.path().join(name));
+    let disk = &*host.disk;
+    disk.write_atomic(&file, &[1; 32], MODE_SECRET).unwrap();
+    disk.replace_with_link(&link, &file).unwrap();
+    let durability = |path| settings(&[]).durability(&KekSource::File(path), disk, &vault);
+    assert_eq!(durability(file), Durability::Durable);
+    assert_eq!(durability(link), Durability::NeedsConfirmation);
 }
