@@ -322,6 +322,7 @@ fn create_stores(
     for file in [
         paths.owner_file(),
         paths.log_file(),
+        paths.journal_file(),
         paths.state_file(),
         paths.leaves_file(),
     ] {

@@ -1,6 +1,6 @@
 //! Decides how long a busy server delays a commit, so that concurrent callers share it.
 //!
-//! A commit costs a sync and about 36 KiB of writes on every server, however little it contains. A group is therefore
+//! A commit costs a sync and several thread wake-ups on every server, however little it contains. A group is therefore
 //! held until it is as large as the load during the previous commit. A fixed set of callers is soon committed together
 //! without waiting for a timer. Independent callers wait for at most `DELAY_MAX`, unless many nodes are attesting.
 

@@ -1,4 +1,5 @@
-//! openraft's log storage on [`ChecksummedDatabase`]: the log, the vote and related metadata in one file.
+//! openraft's log storage on [`ChecksummedDatabase`]: the log, the vote and related metadata. Small appends
+//! pass through a [`Journal`].
 //!
 //! - Writes reach the disk in order, using group commit.
 //! - An entry is readable from the unsynced tail as soon as `append` returns. Its callback fires once it is durable.
@@ -9,6 +10,7 @@
 //!   is therefore deleted when its replacement is written, and a log superseded by a snapshot only after the snapshot
 //!   is durable, since openraft appends nothing before that.
 
+mod journal;
 mod log_view;
 mod sync_timer;
 mod tables;
@@ -26,16 +28,17 @@ use openraft::{AnyError, OptionalSend, RaftLogReader};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::journal::Journal;
 use self::log_view::InMemoryLogState;
 pub use self::sync_timer::SyncTimer;
+use self::tables::LOG_FILE;
 pub use self::tables::LogOwner;
-use self::tables::{LOG_FILE, OpenedLog};
 pub use self::writer::LogWriter;
 use self::writer::{LogMutation, WriteJob};
 use super::batch::WriteStage;
 use super::type_config::{Entry, LogId, NodeId, StorageError, StorageIoError, TypeConfig, Vote};
-use crate::store::StoreError;
 use crate::store::database::{ChecksummedDatabase, CommitMode, PageVerification};
+use crate::store::{JOURNAL_FILE, StoreError};
 
 /// Capacity of the writer's queue. openraft awaits each of its writes, so the queue only fills up during a burst of
 /// metadata updates, in which case senders wait.
@@ -79,7 +82,14 @@ impl LogStore {
             PageVerification::AllAtOpen,
         )?;
         let database = Arc::new(database);
-        let OpenedLog { owner, view } = tables::load_log(&database, owner)?;
+        let owner = tables::load_owner(&database, owner)?;
+        let journal = Journal::recover(
+            Arc::clone(&disk),
+            path.with_file_name(JOURNAL_FILE),
+            owner.incarnation,
+            &database,
+        )?;
+        let view = tables::load_log(&database)?;
         let (jobs, waiting) = mpsc::channel(JOBS_MAX);
         let shared = Arc::new(Shared {
             database,
@@ -90,13 +100,19 @@ impl LogStore {
             syncs: SyncTimer::default(),
             saved_vote: watch::Sender::default(),
         });
-        let writer = LogWriter::new(&shared, waiting);
+        let writer = LogWriter::new(&shared, journal, waiting);
         Ok((Self { shared }, writer))
     }
 
     #[must_use]
     pub fn owner(&self) -> &LogOwner {
         &self.shared.owner
+    }
+
+    /// Allows the use of the journal. The next write is still a transaction, so the database alone shows that the format
+    /// was raised, and an older release refuses to start.
+    pub fn enable_journal(&self) {
+        self.shared.view().enable_journal();
     }
 
     /// Durations of this log's writes.

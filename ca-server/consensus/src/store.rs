@@ -21,6 +21,9 @@ use thiserror::Error;
 /// Name of the leaf database in the data directory.
 pub const LEAVES_FILE: &str = "leaves.redb";
 
+/// Name of the log's journal, which is in the same directory as the log.
+pub(crate) const JOURNAL_FILE: &str = "log.journal";
+
 /// A fatal storage failure. The server stops.
 #[derive(Debug, Clone, Error)]
 pub enum StoreError {
@@ -118,6 +121,12 @@ impl StorePaths {
     #[must_use]
     pub fn log_file(&self) -> PathBuf {
         self.folder.join("log.redb")
+    }
+
+    /// The most recent appends to the log.
+    #[must_use]
+    pub fn journal_file(&self) -> PathBuf {
+        self.folder.join(JOURNAL_FILE)
     }
 
     /// The last checkpoint of the state.

@@ -18,6 +18,7 @@ mod divergence;
 mod formats;
 mod group_commit;
 mod harness;
+mod journal;
 mod leaf_blocks;
 mod links;
 mod log;

@@ -87,6 +87,8 @@ pub const FORMAT_POST_QUANTUM_CALLERS: u32 = 9;
 pub const FORMAT_POST_QUANTUM_UPSTREAMS: u32 = 9;
 /// First format in which a new epoch can set cluster time back.
 pub const FORMAT_TIME_RESET: u32 = 9;
+/// First format in which a server may keep the end of its Raft log in a journal, which older releases do not read.
+pub const FORMAT_LOG_JOURNAL: u32 = 9;
 /// First format in which a federation stores the pin of the partner's trust-domain key.
 pub const FORMAT_PARTNER_PINS: u32 = 9;
 /// First format that records the archive's search index, every restore, and an audit event for each accepted loss.

@@ -2817,6 +2817,33 @@ pub struct CommittedMark {
     #[prost(message, optional, tag = "1")]
     pub log_id: ::core::option::Option<LogId>,
 }
+/// Identifies the journal records that extend the log's database.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JournalMark {
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// if false, the database is complete
+    #[prost(bool, tag = "2")]
+    pub in_use: bool,
+}
+/// One synced write to the log's journal.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JournalRecord {
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// encoded LogEntry, by index
+    #[prost(btree_map = "uint64, bytes", tag = "2")]
+    pub entries: ::prost::alloc::collections::BTreeMap<
+        u64,
+        ::prost::alloc::vec::Vec<u8>,
+    >,
+    /// by node ID
+    #[prost(btree_map = "uint64, message", tag = "3")]
+    pub peers: ::prost::alloc::collections::BTreeMap<u64, PeerMemory>,
+    /// absent if unchanged
+    #[prost(message, optional, tag = "4")]
+    pub committed: ::core::option::Option<CommittedMark>,
+}
 /// A member's record of a peer, used to detect a wiped or rolled-back disk.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMemory {

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use mintmark_identity::entropy::{draw_bytes, draw_u64};
 use mintmark_runtime::Host;
 use mintmark_runtime::task::Tasks;
+use mintmark_state::FORMAT_LOG_JOURNAL;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -256,6 +257,8 @@ impl<S: ReplicatedState> Consensus<S> {
         tasks.spawn("raft comparing", comparer.run());
         let logging = log_clock_changes(inner.clocks.clone(), tasks.cancellation_token());
         tasks.spawn("raft clock", logging);
+        let enabling = enable_journal(inner.log.clone(), inner.machine.clone());
+        tasks.spawn("raft journal", until(tasks.cancellation_token(), enabling));
         let saving = save_when_outgrown(inner.raft.clone(), inner.machine.clone());
         tasks.spawn("raft snapshots", until(tasks.cancellation_token(), saving));
         let halt = halt_when_diverged(inner.raft.clone(), inner.digests.clone());
@@ -315,6 +318,17 @@ async fn until(stop: CancellationToken, work: impl Future<Output = ()>) {
         () = work => {}
         () = stop.cancelled() => {}
     }
+}
+
+/// Enables the log's journal once the cluster's format rules out a rollback to a release that would ignore it.
+async fn enable_journal<S: ReplicatedState>(log: LogStore, machine: StateMachine<S>) {
+    let mut progress = machine.watch_progress();
+    while machine.read(S::format_version) < FORMAT_LOG_JOURNAL {
+        if progress.changed().await.is_err() {
+            return;
+        }
+    }
+    log.enable_journal();
 }
 
 /// Triggers a snapshot based on the log's size in bytes, regardless of the number of entries.

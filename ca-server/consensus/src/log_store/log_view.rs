@@ -1,7 +1,7 @@
 //! The in-memory view of the log's bounds, vote, metadata and tail. It may be ahead of the state on disk.
 //!
-//! The tail is contiguous, ends at the last entry, and contains every entry that is not yet durable. Durable entries
-//! stay cached as space permits, because they are about to be replicated and applied.
+//! The tail is contiguous, ends at the last entry, and contains every entry that is not yet in the database. Other
+//! entries stay cached as space permits, because they are about to be replicated and applied.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -39,6 +39,7 @@ pub struct InMemoryLogState {
     /// Entries removed since the last append.
     removed: RemovedEntries,
     commits: u64,
+    is_journal_enabled: bool,
     fault: Option<StoreError>,
 }
 
@@ -112,6 +113,14 @@ impl InMemoryLogState {
 
     pub fn set_committed(&mut self, committed: Option<LogId>) {
         self.committed = committed;
+    }
+
+    pub const fn is_journal_enabled(&self) -> bool {
+        self.is_journal_enabled
+    }
+
+    pub fn enable_journal(&mut self) {
+        self.is_journal_enabled = true;
     }
 
     pub fn peers(&self) -> Vec<(NodeId, pb::PeerMemory)> {
@@ -280,7 +289,7 @@ impl InMemoryLogState {
         (from_disk, tail)
     }
 
-    /// Records a durable transaction. `appended` yields the truncation count and end index of its appends.
+    /// Records a durable write. `appended` yields the truncation count and end index of its appends.
     pub fn record_durable(&mut self, appended: impl Iterator<Item = (u64, u64)>) {
         self.commits = self.commits.saturating_add(1);
         for (truncation_count, end) in appended {
@@ -288,6 +297,10 @@ impl InMemoryLogState {
                 self.durable_end = self.durable_end.max(end);
             }
         }
+    }
+
+    /// Evicts durable entries that exceed the cache's limits. The journal must be empty, since readers do not consult it.
+    pub fn trim_tail(&mut self) {
         while self.tail.len() > TAIL_ENTRIES_MAX || self.tail_bytes > TAIL_BYTES_MAX {
             let Some(oldest) = self.tail.first_entry() else {
                 break;
@@ -439,10 +452,13 @@ mod tests {
         let entries: Vec<Entry> = (0..6000).map(|index| entry(1, index)).collect();
         let (truncation_count, _) = view.append(&entries);
         view.record_durable(std::iter::once((truncation_count, 1000)));
+        view.trim_tail();
         let (from_disk, tail) = view.read(0, u64::MAX);
         assert_eq!(from_disk, Some((0, 1000)));
+        view.trim_tail();
         assert_eq!(indices(&tail).first(), Some(&1000));
         view.record_durable(std::iter::once((truncation_count, 6000)));
+        view.trim_tail();
         let (from_disk, tail) = view.read(10, u64::MAX);
         assert_eq!(from_disk, Some((10, 6000 - TAIL_ENTRIES_MAX as u64)));
         assert_eq!(tail.len(), TAIL_ENTRIES_MAX);
@@ -456,6 +472,7 @@ mod tests {
         view.truncate(4000);
         view.append(&[entry(2, 4000)]);
         view.record_durable(std::iter::once((before, 5000)));
+        view.trim_tail();
         assert_eq!(view.read(0, 1).1.len(), 1, "nothing may have been dropped");
     }
 }

@@ -11,7 +11,9 @@ use prost::Message;
 use super::log_view::{InMemoryLogState, memory_size};
 use crate::convert;
 use crate::store::StoreError;
-use crate::store::database::{ChecksummedDatabase, IndexedTable, NamedTable, RecordReader};
+use crate::store::database::{
+    ChecksummedDatabase, IndexedTable, NamedTable, RecordReader, RecordWriter,
+};
 use crate::store::record::RecordDamage;
 use crate::type_config::{Entry, LogId, NodeId, Vote};
 
@@ -26,6 +28,7 @@ pub const OWNER_KEY: &str = "owner";
 pub const VOTE_KEY: &str = "vote";
 pub const PURGED_KEY: &str = "purged";
 pub const COMMITTED_KEY: &str = "committed";
+pub const JOURNAL_KEY: &str = "journal";
 
 /// The cluster and member that a store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,13 +62,11 @@ impl LogOwner {
     }
 }
 
-pub struct OpenedLog {
-    pub owner: LogOwner,
-    pub view: InMemoryLogState,
-}
-
-/// Reads the whole file, or initializes an empty log.
-pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<OpenedLog, StoreError> {
+/// Returns the stored owner, or initializes an empty log for `owner`.
+pub fn load_owner(
+    database: &ChecksummedDatabase,
+    owner: &LogOwner,
+) -> Result<LogOwner, StoreError> {
     let reading = database.read()?;
     let Some(found) = reading.get_named(META_TABLE, OWNER_KEY)? else {
         if reading.first_and_last_index(LOG_TABLE)?.is_some() {
@@ -75,13 +76,14 @@ pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<Open
             });
         }
         database.write(|writing| writing.put_named(META_TABLE, OWNER_KEY, &owner.encode()))?;
-        return Ok(OpenedLog {
-            owner: owner.clone(),
-            view: InMemoryLogState::default(),
-        });
+        return Ok(owner.clone());
     };
-    let owner =
-        LogOwner::decode(&found).map_err(|damage| damaged(&format!("meta/{OWNER_KEY}"), damage))?;
+    LogOwner::decode(&found).map_err(|damage| damaged(&format!("meta/{OWNER_KEY}"), damage))
+}
+
+/// Reads and verifies the whole file.
+pub fn load_log(database: &ChecksummedDatabase) -> Result<InMemoryLogState, StoreError> {
+    let reading = database.read()?;
     let purged = meta(&reading, PURGED_KEY, |mark: pb::CommittedMark| {
         convert::optional_log_id_from_pb(mark.log_id)
     })?
@@ -100,7 +102,38 @@ pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<Open
         .flatten(),
         peers(&reading)?,
     );
-    Ok(OpenedLog { owner, view })
+    Ok(view)
+}
+
+pub fn read_journal_mark(database: &ChecksummedDatabase) -> Result<pb::JournalMark, StoreError> {
+    let mark: Option<pb::JournalMark> = meta(&database.read()?, JOURNAL_KEY, Ok)?;
+    Ok(mark.unwrap_or_default())
+}
+
+pub fn put_journal_record(
+    writing: &RecordWriter,
+    record: &pb::JournalRecord,
+) -> Result<(), StoreError> {
+    let entries = record.entries.iter();
+    writing.put_all(
+        LOG_TABLE,
+        entries.map(|(index, bytes)| (*index, &bytes[..])),
+    )?;
+    for (node, memory) in &record.peers {
+        put_peer(writing, *node, memory)?;
+    }
+    if let Some(committed) = &record.committed {
+        writing.put_named(META_TABLE, COMMITTED_KEY, &committed.encode_to_vec())?;
+    }
+    Ok(())
+}
+
+pub fn put_peer(
+    writing: &RecordWriter,
+    node: NodeId,
+    memory: &pb::PeerMemory,
+) -> Result<(), StoreError> {
+    writing.put_named(PEERS_TABLE, &node.to_string(), &memory.encode_to_vec())
 }
 
 /// Reads contiguous entries from a range. Returns at least one, and may slightly exceed `bytes_max`.

@@ -1,6 +1,6 @@
 //! The single task that writes the log file.
 //!
-//! - Jobs are written in submission order. Queued jobs share one transaction and one sync.
+//! - Jobs are written in submission order. Queued jobs share one journal record or transaction, and one sync.
 //! - A job without a waiter is deferred until an awaited job arrives.
 //! - Removed entries are deleted in the same transaction as their replacements.
 //! - After a failure, all pending and later jobs are rejected and nothing is retried.
@@ -11,13 +11,15 @@ use std::sync::{Arc, Weak};
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::disk::Disk;
 use openraft::storage::LogFlushed;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::log_view::{InMemoryLogState, RemovedEntries, set_write_stage};
+use super::journal::{APPEND_BYTES_MAX, Journal};
+use super::log_view::{InMemoryLogState, RemovedEntries, memory_size, set_write_stage};
 use super::tables::{
-    COMMITTED_KEY, LOG_FILE, LOG_TABLE, META_TABLE, PEERS_TABLE, PURGED_KEY, VOTE_KEY,
-    encode_log_id, encode_vote,
+    COMMITTED_KEY, LOG_FILE, LOG_TABLE, META_TABLE, PURGED_KEY, VOTE_KEY, encode_log_id,
+    encode_vote, put_peer,
 };
 use super::{Shared, SyncTimer};
 use crate::batch::WriteStage;
@@ -100,6 +102,7 @@ impl WriteJob {
 pub struct LogWriter {
     shared: Weak<Shared>,
     database: Arc<ChecksummedDatabase>,
+    journal: Arc<Mutex<Journal>>,
     disk: Arc<dyn Disk>,
     job_receiver: mpsc::Receiver<WriteJob>,
     syncs: SyncTimer,
@@ -108,10 +111,15 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    pub(super) fn new(shared: &Arc<Shared>, job_receiver: mpsc::Receiver<WriteJob>) -> Self {
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        journal: Journal,
+        job_receiver: mpsc::Receiver<WriteJob>,
+    ) -> Self {
         Self {
             shared: Arc::downgrade(shared),
             database: Arc::clone(&shared.database),
+            journal: Arc::new(Mutex::new(journal)),
             disk: Arc::clone(&shared.disk),
             job_receiver,
             syncs: shared.syncs.clone(),
@@ -154,6 +162,12 @@ impl LogWriter {
             .into_iter()
             .map(|job| (job.mutation, job.waiter))
             .unzip();
+        let is_closing = mutations
+            .iter()
+            .any(|one| matches!(one, LogMutation::Close));
+        // Read before the commit marker, which then covers the entry that enabled the journal.
+        let use_journal =
+            !is_closing && self.with_view(|view| view.is_journal_enabled()) == Some(true);
         let committed = self.with_view(|view| view.committed());
         let marked = committed
             .flatten()
@@ -162,9 +176,17 @@ impl LogWriter {
             return Ok(());
         }
         let database = Arc::clone(&self.database);
-        let writing = self
-            .disk
-            .run(move || write(&database, mutations, marked.as_ref()));
+        let journal = Arc::clone(&self.journal);
+        let writing = self.disk.run(move || {
+            let mut journal = journal.lock();
+            write(
+                &database,
+                &mut journal,
+                use_journal,
+                mutations,
+                marked.as_ref(),
+            )
+        });
         let written = self
             .syncs
             .time(writing)
@@ -184,6 +206,7 @@ impl LogWriter {
     }
 
     fn succeed(&self, mutations: &[LogMutation], waiters: Vec<WriteWaiter>) {
+        let is_in_database = self.journal.lock().is_empty();
         self.with_view(|view| {
             view.record_durable(mutations.iter().filter_map(|mutation| match mutation {
                 LogMutation::Append {
@@ -196,6 +219,9 @@ impl LogWriter {
                 }
                 _ => None,
             }));
+            if is_in_database {
+                view.trim_tail();
+            }
         });
         for mutation in mutations {
             if let LogMutation::Append { entries, .. } = mutation {
@@ -243,13 +269,58 @@ impl WriteWaiter {
     }
 }
 
-/// Writes the mutations in one transaction and returns them.
+/// Returns the mutations as a journal record, if they are a small append that removes nothing.
+fn to_journal_record(
+    mutations: &[LogMutation],
+    committed: Option<&LogId>,
+) -> Option<pb::JournalRecord> {
+    let mut record = pb::JournalRecord {
+        committed: committed.map(|log_id| pb::CommittedMark {
+            log_id: Some(convert::log_id_to_pb(log_id)),
+        }),
+        ..Default::default()
+    };
+    let mut bytes = 0_usize;
+    for mutation in mutations {
+        match mutation {
+            LogMutation::Append {
+                removed, entries, ..
+            } => {
+                bytes = bytes.saturating_add(entries.iter().map(memory_size).sum());
+                if bytes > APPEND_BYTES_MAX || *removed != RemovedEntries::default() {
+                    return None;
+                }
+                record.entries.extend(entries.iter().map(encode_entry));
+            }
+            LogMutation::Peer { node, memory } => {
+                record.peers.insert(*node, memory.clone());
+            }
+            LogMutation::Vote(_) | LogMutation::Close => return None,
+        }
+    }
+    (!record.entries.is_empty()).then_some(record)
+}
+
+fn encode_entry(entry: &Entry) -> (u64, Vec<u8>) {
+    let encoded = convert::entry_to_pb(entry).encode_to_vec();
+    (entry.log_id.index, encoded)
+}
+
+/// Writes the mutations atomically and returns them.
 fn write(
     database: &ChecksummedDatabase,
+    journal: &mut Journal,
+    use_journal: bool,
     mutations: Vec<LogMutation>,
     committed: Option<&LogId>,
 ) -> Result<Vec<LogMutation>, StoreError> {
-    database.write(|writing| {
+    if use_journal
+        && let Some(record) = to_journal_record(&mutations, committed)
+        && journal.try_append(record)?
+    {
+        return Ok(mutations);
+    }
+    journal.checkpoint(database, use_journal, |writing| {
         for mutation in &mutations {
             apply(writing, mutation)?;
         }
@@ -267,15 +338,7 @@ fn apply(writing: &RecordWriter, mutation: &LogMutation) -> Result<(), StoreErro
             removed, entries, ..
         } => {
             remove(writing, removed)?;
-            let records: Vec<(u64, Vec<u8>)> = entries
-                .iter()
-                .map(|entry| {
-                    (
-                        entry.log_id.index,
-                        convert::entry_to_pb(entry).encode_to_vec(),
-                    )
-                })
-                .collect();
+            let records: Vec<(u64, Vec<u8>)> = entries.iter().map(encode_entry).collect();
             writing.put_all(
                 LOG_TABLE,
                 records
@@ -284,9 +347,7 @@ fn apply(writing: &RecordWriter, mutation: &LogMutation) -> Result<(), StoreErro
             )
         }
         LogMutation::Vote(vote) => writing.put_named(META_TABLE, VOTE_KEY, &encode_vote(vote)),
-        LogMutation::Peer { node, memory } => {
-            writing.put_named(PEERS_TABLE, &node.to_string(), &memory.encode_to_vec())
-        }
+        LogMutation::Peer { node, memory } => put_peer(writing, *node, memory),
         LogMutation::Close => Ok(()),
     }
 }

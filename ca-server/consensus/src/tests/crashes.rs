@@ -24,6 +24,7 @@ use openraft::{EntryPayload, RaftLogReader};
 use super::harness::{CLUSTER, Strangers, address, admin, status_is};
 use super::log::{LOG_PATH, entries_of, entry, open_log, owner};
 use super::state::{Names, RELEASES, add};
+use crate::batch::LogBatch;
 use crate::log_store::LogStore;
 use crate::store::StoreError;
 use crate::type_config::{Entry, LogId, Snapshot, StorageError, Vote};
@@ -87,15 +88,23 @@ fn memory(round: u64) -> pb::PeerMemory {
     }
 }
 
-/// Three terms: a vote, appends, a tail that is replaced, a peer to remember, a purge.
+/// Three terms: a vote, appends, a tail that is replaced, a peer to remember, a purge. The last two terms use the
+/// journal.
 async fn live(log: &mut LogStore, seen: &mut Seen) -> Result<(), StorageError> {
     for round in 1..=3_u64 {
+        if round == 2 {
+            log.enable_journal();
+        }
         let vote = Vote::new(round * 10, 1);
         log.save_vote(&vote).await?;
         seen.vote = Some(vote);
-        for _ in 0..2 {
+        for _ in 0..=round {
             let next = seen.entries.len() as u64;
-            let batch: Vec<Entry> = (next..next + 4).map(|i| entry(round * 10, i)).collect();
+            let mut batch: Vec<Entry> = (next..next + 4).map(|i| entry(round * 10, i)).collect();
+            if round == 3 {
+                // A journal record can only tear if it spans blocks.
+                batch[0].payload = EntryPayload::Normal(LogBatch::from_encoded(vec![1; 5000]));
+            }
             seen.start([seen.entries.clone(), batch.clone()].concat());
             log.blocking_append(batch).await?;
             seen.acknowledge();
@@ -254,7 +263,10 @@ async fn after_a_failed_sync_the_log_takes_nothing_and_comes_back_with_what_it_a
             let next = log.last_log_id().map_or(0, |last| last.index + 1);
             let more: Vec<Entry> = (next..next + 6).map(|i| entry(70, i)).collect();
             after.extend(more.clone());
-            log.blocking_append(more).await.unwrap();
+            log.enable_journal();
+            for batch in more.chunks(3) {
+                log.blocking_append(batch.to_vec()).await.unwrap();
+            }
             disk.cut_power();
             drop(log);
             settle().await;

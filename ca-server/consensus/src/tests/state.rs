@@ -11,6 +11,8 @@ use crate::replicated_state::{AppliedCommand, ReplicatedState};
 
 /// The name that raises the format from 1 to 2.
 pub const RAISES_FORMAT: &str = "raise the format";
+/// The name that raises the format far enough for the log's journal.
+pub const ENABLES_JOURNAL: &str = "enable the journal";
 /// A name that format 1 does not allow.
 pub const NEEDS_FORMAT_2: &str = "new feature";
 /// The name that releases the leaves of all earlier names.
@@ -65,6 +67,9 @@ impl ReplicatedState for Names {
     }
 
     fn format_version(&self) -> u32 {
+        if self.names.iter().any(|name| name == ENABLES_JOURNAL) {
+            return mintmark_state::FORMAT_LOG_JOURNAL;
+        }
         let is_raised = self.names.iter().any(|name| name == RAISES_FORMAT);
         if is_raised { 2 } else { 1 }
     }

@@ -518,7 +518,10 @@ fn a_full_disk_gets_room() {
     let largest = |folder: &Path| {
         let files = std::fs::read_dir(folder.join("raft")).unwrap();
         files
-            .map(|file| file.unwrap().metadata().unwrap().len())
+            .map(Result::unwrap)
+            // The journal is preallocated, and the other files would take long to reach its size.
+            .filter(|file| file.file_name() != "log.journal")
+            .map(|file| file.metadata().unwrap().len())
             .max()
             .unwrap()
     };
