@@ -77,7 +77,7 @@ pub struct LeafBackfill<S> {
 
 impl<S: ReplicatedState> LeafBackfill<S> {
     pub async fn run(mut self) {
-        let mut position = self.machine.watch_position();
+        let mut changes = self.machine.watch_non_issuance();
         let stop = self.stop.clone();
         let mut turn = 0_usize;
         loop {
@@ -91,9 +91,9 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = self.stop.cancelled() => return,
-                // A new snapshot changes the position. Ignore changes while leaves are missing, so that a failing
+                // A new snapshot may lack leaves. Ignore changes while leaves are missing, so that a failing
                 // member is not retried early.
-                changed = position.changed(), if !self.is_due() => if changed.is_err() { return },
+                changed = changes.changed(), if !self.is_due() => if changed.is_err() { return },
             }
         }
     }

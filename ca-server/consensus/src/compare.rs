@@ -52,7 +52,7 @@ pub struct MemberPoller {
 impl MemberPoller {
     /// Runs until the process or consensus stops.
     pub async fn run(self) {
-        let mut status = self.status.subscribe();
+        let mut status = self.status.subscribe_to_roles();
         let mut responses = FuturesUnordered::new();
         let mut awaited = BTreeSet::new();
         let started = Instant::now();

@@ -439,7 +439,19 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.config.node_id
     }
 
-    /// Watches role, leader, term and membership.
+    /// Watches role, leader, term and membership. Commits do not update it, so its log indexes are stale.
+    #[must_use]
+    pub fn watch_roles(&self) -> watch::Receiver<RaftStatus> {
+        self.0.status.subscribe_to_roles()
+    }
+
+    /// Signals changes of the state, except by commands that only issue SVIDs.
+    #[must_use]
+    pub fn watch_non_issuance(&self) -> watch::Receiver<()> {
+        self.0.machine.watch_non_issuance()
+    }
+
+    /// Watches the whole status, which changes several times per commit.
     #[must_use]
     pub fn watch_status(&self) -> watch::Receiver<RaftStatus> {
         self.0.status.subscribe()

@@ -76,7 +76,7 @@ impl ElectionTimer {
     }
 
     async fn wait_for_timeout(&self) {
-        let mut status = self.status.subscribe();
+        let mut status = self.status.subscribe_to_roles();
         let is_eligible = |role| !matches!(role, RaftRole::Leader | RaftRole::Stopped);
         if status.wait_for(|now| is_eligible(now.role)).await.is_err() {
             return std::future::pending().await;

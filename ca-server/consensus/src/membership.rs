@@ -243,7 +243,7 @@ impl MembershipChanges {
 
     /// Completes any change left unfinished by a previous leader, whenever this member becomes leader.
     pub async fn finish_interrupted_changes(self) {
-        let mut status = self.status.subscribe();
+        let mut status = self.status.subscribe_to_roles();
         loop {
             let stuck =
                 status.wait_for(|now| now.is_joint_consensus && now.role == RaftRole::Leader);

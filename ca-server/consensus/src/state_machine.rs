@@ -88,6 +88,7 @@ struct Shared<S> {
     digested: Mutex<Option<(SnapshotMeta, Bytes)>>,
     position: watch::Sender<StatePosition>,
     progress: watch::Sender<ApplyProgress>,
+    non_issuance: watch::Sender<()>,
     /// The first failure, which stopped consensus.
     fault: OnceLock<Arc<StateMachineError>>,
 }
@@ -124,6 +125,7 @@ struct MachineState<S> {
 #[derive(Default)]
 struct EntryApplied {
     results: BatchResults,
+    has_non_issuance: bool,
     answers: Vec<(Vec<u8>, LocallyApplied)>,
     leaves: Vec<(u64, Vec<Vec<u8>>)>,
 }
@@ -183,6 +185,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             digested: Mutex::new(None),
             position,
             progress,
+            non_issuance: watch::Sender::new(()),
             fault: OnceLock::new(),
         })))
     }
@@ -195,6 +198,12 @@ impl<S: ReplicatedState> StateMachine<S> {
     #[must_use]
     pub fn watch_position(&self) -> watch::Receiver<StatePosition> {
         self.0.position.subscribe()
+    }
+
+    /// Signals installed snapshots, and applied commands other than issuance.
+    #[must_use]
+    pub fn watch_non_issuance(&self) -> watch::Receiver<()> {
+        self.0.non_issuance.subscribe()
     }
 
     /// Watches apply progress. It is updated after an entry's results have been delivered.
@@ -309,6 +318,9 @@ impl<S: ReplicatedState> StateMachine<S> {
         if let Some(mark) = mark {
             self.note_mark(mark, digested);
         }
+        if done.has_non_issuance {
+            self.0.non_issuance.send_replace(());
+        }
         Ok(done.results)
     }
 
@@ -422,6 +434,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             self.0.digests.record_snapshot(mark);
         }
         self.publish(1);
+        self.0.non_issuance.send_replace(());
         Ok(())
     }
 }
@@ -543,6 +556,8 @@ impl<S: ReplicatedState> MachineState<S> {
                 },
             )?;
             self.command_index = index;
+            done.has_non_issuance |=
+                !matches!(command.body, Some(pb::command::Body::IssueBatch(_)));
             if !applied.leaves.is_empty() {
                 done.leaves.push((applied.first_leaf_index, applied.leaves));
             }

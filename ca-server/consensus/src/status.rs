@@ -1,4 +1,4 @@
-//! Publishes role, leader, term and membership through a single watch channel.
+//! Publishes role, leader, term and membership through watch channels.
 //!
 //! Each value is a consistent snapshot. openraft's metrics are copied and released immediately, because holding a
 //! reference to them blocks openraft.
@@ -93,6 +93,15 @@ impl RaftStatus {
         Some(RemoteMember { node, address })
     }
 
+    /// Whether the two differ at most in the progress of the log.
+    fn has_same_roles(&self, other: &Self) -> bool {
+        (self.role, self.leader, self.term) == (other.role, other.leader, other.term)
+            && self.voters == other.voters
+            && self.members == other.members
+            && self.is_joint_consensus == other.is_joint_consensus
+            && self.is_membership_applied == other.is_membership_applied
+    }
+
     /// During a pre-vote, and on a learner, openraft still follows the unresponsive leader.
     fn with_suspicion(mut self, is_leader_suspected: bool) -> Self {
         if is_leader_suspected && self.role == RaftRole::Follower {
@@ -170,6 +179,7 @@ impl VoterTrackers {
 #[derive(Debug, Clone)]
 pub struct StatusWatch {
     status: watch::Receiver<RaftStatus>,
+    roles: watch::Receiver<RaftStatus>,
     position: watch::Receiver<StatePosition>,
 }
 
@@ -183,17 +193,23 @@ impl StatusWatch {
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let sender = watch::Sender::new(RaftStatus::default());
         let status = sender.subscribe();
+        let (roles_sender, roles) = watch::channel(RaftStatus::default());
         let keep = async move {
             loop {
                 let now = metrics.borrow_and_update().clone();
                 // Update the trackers first, so that code reacting to a new role never sees stale readings.
                 trackers.update_trackers(&now);
                 let next = RaftStatus::of(&now).with_suspicion(*suspicion.borrow_and_update());
+                let new_roles =
+                    (!roles_sender.borrow().has_same_roles(&next)).then(|| next.clone());
                 sender.send_if_modified(|status| {
                     let changed = *status != next;
                     *status = next;
                     changed
                 });
+                if let Some(new_roles) = new_roles {
+                    roles_sender.send_replace(new_roles);
+                }
                 let has_stopped = tokio::select! {
                     biased;
                     changed = metrics.changed() => changed.is_err(),
@@ -201,11 +217,19 @@ impl StatusWatch {
                 };
                 if has_stopped {
                     sender.send_modify(|status| status.role = RaftRole::Stopped);
+                    roles_sender.send_modify(|status| status.role = RaftRole::Stopped);
                     return;
                 }
             }
         };
-        (Self { status, position }, keep)
+        (
+            Self {
+                status,
+                roles,
+                position,
+            },
+            keep,
+        )
     }
 
     #[must_use]
@@ -216,6 +240,12 @@ impl StatusWatch {
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<RaftStatus> {
         self.status.clone()
+    }
+
+    /// Like [`Self::subscribe`], but only updated when the leadership or membership changes, so its log indexes are stale.
+    #[must_use]
+    pub fn subscribe_to_roles(&self) -> watch::Receiver<RaftStatus> {
+        self.roles.clone()
     }
 
     #[must_use]

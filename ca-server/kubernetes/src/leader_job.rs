@@ -10,7 +10,7 @@ pub async fn run_while_leading(
     token: CancellationToken,
     mut work: impl AsyncFnMut(),
 ) {
-    let mut status = consensus.watch_status();
+    let mut status = consensus.watch_roles();
     let leads = |status: &RaftStatus| status.role == RaftRole::Leader;
     loop {
         let leading = async { status.wait_for(leads).await.is_ok() };

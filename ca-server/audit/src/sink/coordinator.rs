@@ -43,7 +43,7 @@ impl SinkCoordinator for ClusterSinkCoordinator {
     }
 
     async fn wait_until_sender(&self) {
-        let mut status = self.0.watch_status();
+        let mut status = self.0.watch_roles();
         let leads = status.wait_for(|now| now.role == RaftRole::Leader);
         if leads.await.is_err() {
             // Consensus has shut down, so this server will never become the leader.

@@ -94,3 +94,17 @@ async fn a_stream_of_renewals_at_most_triples_the_median_latency() {
     latencies.sort();
     assert!(latencies[300] <= SYNC * 3, "{:?}", latencies[300]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn issuance_does_not_wake_the_watchers_of_other_changes() {
+    let cluster = one_server().await;
+    let consensus = &cluster.nodes[&1].consensus;
+    sleep(MS * 100).await;
+    let (mut roles, changes) = (consensus.watch_roles(), consensus.watch_non_issuance());
+    assert_eq!(roles.borrow_and_update().leader, Some(1));
+    latency(&cluster, issue(1)).await;
+    assert!(!changes.has_changed().unwrap());
+    cluster.propose(1, "a change").await.unwrap();
+    assert!(changes.has_changed().unwrap());
+    assert!(!roles.has_changed().unwrap());
+}

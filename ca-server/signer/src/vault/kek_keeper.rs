@@ -120,10 +120,10 @@ async fn next_migration(consensus: &Consensus, after_ms: i64) -> KekMigration {
         let migration = consensus.read(|state| state.server(consensus.node_id())?.kek_migration);
         migration.filter(|migration| migration.requested_at_ms > after_ms)
     };
-    let mut position = consensus.watch_position();
+    let mut changes = consensus.watch_non_issuance();
     loop {
         if requested().is_none() {
-            if position.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 return pending().await;
             }
         } else if consensus.read_index().await.is_ok()
