@@ -86,6 +86,7 @@ impl Invitation {
     pub fn for_operator(&self, name: &str) -> String {
         let known = format!("--trust-domain {} --pin {}", self.trust_domain, self.pin);
         let servers = self.servers.join(",");
+        // The recipient may have a CLI older than 0.4, which lacks the spelling `create`.
         format!("mintmark context add {name} --use --server {servers} ") + &known
     }
 }

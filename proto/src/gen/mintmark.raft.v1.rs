@@ -797,7 +797,7 @@ pub struct MigrateKek {
     #[prost(bool, tag = "2")]
     pub cancel: bool,
 }
-/// Records that an agent with an expired SVID proved possession of its last key (architecture, 5.1).
+/// Records that an agent with an expired SVID proved possession of its last key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordResume {
     #[prost(string, tag = "1")]
