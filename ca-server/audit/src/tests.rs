@@ -12,7 +12,7 @@ use mintmark_consensus::testing::{CrashableDisk as _, NoPeers};
 use mintmark_consensus::{ClusterId, RaftConfig};
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RecordDenial};
+use mintmark_proto::mintmark::raft::v1::{IssueBatch, RaiseFormat, RecordDenial, SignCheckpoint};
 use mintmark_runtime::disk::MODE_DIRECTORY;
 use mintmark_runtime::testing::MemoryHost;
 use mintmark_state::erased::{LOST_LEAF_ACTION, stored_hash};
@@ -137,5 +137,31 @@ async fn a_single_server_goes_on_with_the_hashes_of_leaves_that_rotted() {
         let lost = Leaf::decode(&**lost).unwrap();
         assert_eq!((lost.index, lost.time_ms), (index, time));
         assert_eq!(lost.action, LOST_LEAF_ACTION);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn routine_commits_wake_no_background_job() {
+    let server = Server::start(&machine()).await;
+    let consensus = &server.consensus;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let (changes, mut membership) = (consensus.watch_changes(), consensus.watch_roles());
+    membership.mark_unchanged();
+    for (body, is_change) in [
+        (Body::IssueBatch(IssueBatch::default()), false),
+        (Body::SignCheckpoint(SignCheckpoint::default()), false),
+        (
+            Body::RaiseFormat(RaiseFormat {
+                format: FORMAT_AUDIT_ERASURE,
+            }),
+            true,
+        ),
+    ] {
+        let position = consensus.watch_position();
+        consensus.propose(body, local_actor(), None).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(position.has_changed().unwrap());
+        assert_eq!(changes.has_changed().unwrap(), is_change);
+        assert!(!membership.has_changed().unwrap());
     }
 }

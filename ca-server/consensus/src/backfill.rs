@@ -77,7 +77,7 @@ pub struct LeafBackfill<S> {
 
 impl<S: ReplicatedState> LeafBackfill<S> {
     pub async fn run(mut self) {
-        let mut changes = self.machine.watch_non_issuance();
+        let mut changes = self.machine.watch_changes();
         let stop = self.stop.clone();
         let mut turn = 0_usize;
         loop {

@@ -445,10 +445,10 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.status.subscribe_to_roles()
     }
 
-    /// Signals changes of the state, except by commands that only issue SVIDs.
+    /// Signals changes of the state, except for workloads' SVIDs and audit checkpoints.
     #[must_use]
-    pub fn watch_non_issuance(&self) -> watch::Receiver<()> {
-        self.0.machine.watch_non_issuance()
+    pub fn watch_changes(&self) -> watch::Receiver<()> {
+        self.0.machine.watch_changes()
     }
 
     /// Watches the whole status, which changes several times per commit.

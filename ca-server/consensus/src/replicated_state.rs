@@ -38,6 +38,11 @@ pub trait ReplicatedState: Sized + Send + Sync + 'static {
     /// member.
     fn apply(&mut self, index: u64, command: &pb::Command) -> AppliedCommand;
 
+    /// Returns true if the command that was just applied at position `before` gives background jobs nothing to do.
+    fn was_routine(&self, command: &pb::Command, _before: StatePosition) -> bool {
+        matches!(command.body, Some(pb::command::Body::IssueBatch(_)))
+    }
+
     /// Encodes the whole state deterministically.
     fn encode(&self) -> Vec<u8>;
 
@@ -91,6 +96,25 @@ impl ReplicatedState for State {
             result: applied.result,
             leaves: applied.leaves,
             first_leaf_index: applied.first_leaf_index,
+        }
+    }
+
+    fn was_routine(&self, command: &pb::Command, before: StatePosition) -> bool {
+        let log = self.change_log();
+        match command.body {
+            Some(pb::command::Body::SignCheckpoint(_)) => true,
+            // A batch can also supersede an agent's SVID.
+            Some(pb::command::Body::IssueBatch(_)) => {
+                self.events_after(before)
+                    .is_ok_and(|mut all| all.next().is_none())
+                    && log
+                        .changes_since(before)
+                        .is_ok_and(|mut all| all.next().is_none())
+                    && log
+                        .svid_updates_since(before)
+                        .is_ok_and(|mut all| all.next().is_none())
+            }
+            _ => false,
         }
     }
 

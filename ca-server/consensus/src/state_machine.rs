@@ -88,7 +88,7 @@ struct Shared<S> {
     digested: Mutex<Option<(SnapshotMeta, Bytes)>>,
     position: watch::Sender<StatePosition>,
     progress: watch::Sender<ApplyProgress>,
-    non_issuance: watch::Sender<()>,
+    changes: watch::Sender<()>,
     /// The first failure, which stopped consensus.
     fault: OnceLock<Arc<StateMachineError>>,
 }
@@ -125,7 +125,7 @@ struct MachineState<S> {
 #[derive(Default)]
 struct EntryApplied {
     results: BatchResults,
-    has_non_issuance: bool,
+    has_changes: bool,
     answers: Vec<(Vec<u8>, LocallyApplied)>,
     leaves: Vec<(u64, Vec<Vec<u8>>)>,
 }
@@ -185,7 +185,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             digested: Mutex::new(None),
             position,
             progress,
-            non_issuance: watch::Sender::new(()),
+            changes: watch::Sender::new(()),
             fault: OnceLock::new(),
         })))
     }
@@ -200,10 +200,10 @@ impl<S: ReplicatedState> StateMachine<S> {
         self.0.position.subscribe()
     }
 
-    /// Signals installed snapshots, and applied commands other than issuance.
+    /// Signals installed snapshots, and applied commands that are not [routine](ReplicatedState::was_routine).
     #[must_use]
-    pub fn watch_non_issuance(&self) -> watch::Receiver<()> {
-        self.0.non_issuance.subscribe()
+    pub fn watch_changes(&self) -> watch::Receiver<()> {
+        self.0.changes.subscribe()
     }
 
     /// Watches apply progress. It is updated after an entry's results have been delivered.
@@ -318,8 +318,8 @@ impl<S: ReplicatedState> StateMachine<S> {
         if let Some(mark) = mark {
             self.note_mark(mark, digested);
         }
-        if done.has_non_issuance {
-            self.0.non_issuance.send_replace(());
+        if done.has_changes {
+            self.0.changes.send_replace(());
         }
         Ok(done.results)
     }
@@ -434,7 +434,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             self.0.digests.record_snapshot(mark);
         }
         self.publish(1);
-        self.0.non_issuance.send_replace(());
+        self.0.changes.send_replace(());
         Ok(())
     }
 }
@@ -548,6 +548,7 @@ impl<S: ReplicatedState> MachineState<S> {
                 return Err(StateMachineError::WrittenByNewerServer(log_id));
             }
             let index = self.command_index.saturating_add(1);
+            let before = self.state.position();
             let state = &mut self.state;
             let applied = catch_unwind(AssertUnwindSafe(|| state.apply(index, &command))).map_err(
                 |panic| StateMachineError::Panic {
@@ -556,8 +557,7 @@ impl<S: ReplicatedState> MachineState<S> {
                 },
             )?;
             self.command_index = index;
-            done.has_non_issuance |=
-                !matches!(command.body, Some(pb::command::Body::IssueBatch(_)));
+            done.has_changes |= !self.state.was_routine(&command, before);
             if !applied.leaves.is_empty() {
                 done.leaves.push((applied.first_leaf_index, applied.leaves));
             }

@@ -59,7 +59,7 @@ impl Hub {
 
     pub(super) async fn run(mut self, token: CancellationToken) {
         let consensus = self.consensus.clone();
-        let mut applied = consensus.watch_position();
+        let mut applied = consensus.watch_changes();
         let mut next_check = Instant::now();
         while !token.is_cancelled() {
             applied.mark_unchanged();

@@ -107,7 +107,7 @@ pub fn start_reconciling_members(consensus: Consensus, tasks: &Tasks) {
     let wake = LoopWaker::new();
     let mut schedule =
         PeriodicSchedule::new(CHECK_INTERVAL, wake.clone(), tasks.cancellation_token());
-    let (mut status, mut applied) = (consensus.watch_roles(), consensus.watch_non_issuance());
+    let (mut status, mut applied) = (consensus.watch_roles(), consensus.watch_changes());
     let changed = async move || {
         tokio::select! {
             seen = status.changed() => seen.is_ok(),

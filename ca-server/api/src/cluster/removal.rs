@@ -141,7 +141,7 @@ fn names<'a>(guard: &RequestGuard, servers: impl IntoIterator<Item = &'a u64>) -
 /// Waits until a removed server's record is deleted. The removed server itself never applies that command, so on that
 /// server this only waits until it is no longer a member.
 pub async fn wait_until_server_removed(consensus: &Consensus, node_id: u64) {
-    let (mut status, mut applied) = (consensus.watch_roles(), consensus.watch_non_issuance());
+    let (mut status, mut applied) = (consensus.watch_roles(), consensus.watch_changes());
     let is_own = node_id == consensus.node_id();
     loop {
         // Mark as seen before reading, so that a concurrent change triggers another read.

@@ -100,7 +100,7 @@ async fn issuance_does_not_wake_the_watchers_of_other_changes() {
     let cluster = one_server().await;
     let consensus = &cluster.nodes[&1].consensus;
     sleep(MS * 100).await;
-    let (mut roles, changes) = (consensus.watch_roles(), consensus.watch_non_issuance());
+    let (mut roles, changes) = (consensus.watch_roles(), consensus.watch_changes());
     assert_eq!(roles.borrow_and_update().leader, Some(1));
     latency(&cluster, issue(1)).await;
     assert!(!changes.has_changed().unwrap());

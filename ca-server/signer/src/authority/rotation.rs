@@ -135,7 +135,7 @@ impl AuthorityRotation {
             PeriodicSchedule::new(CHECK_INTERVAL, wake.clone(), tasks.cancellation_token());
         tasks.spawn("rotation", rotation.clone().run(schedule));
         let (mut applied, token) = (
-            rotation.0.consensus.watch_position(),
+            rotation.0.consensus.watch_changes(),
             tasks.cancellation_token(),
         );
         let changed = async move || applied.changed().await.is_ok();

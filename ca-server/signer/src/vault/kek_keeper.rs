@@ -120,7 +120,7 @@ async fn next_migration(consensus: &Consensus, after_ms: i64) -> KekMigration {
         let migration = consensus.read(|state| state.server(consensus.node_id())?.kek_migration);
         migration.filter(|migration| migration.requested_at_ms > after_ms)
     };
-    let mut changes = consensus.watch_non_issuance();
+    let mut changes = consensus.watch_changes();
     loop {
         if requested().is_none() {
             if changes.changed().await.is_err() {
