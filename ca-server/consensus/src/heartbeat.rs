@@ -24,6 +24,8 @@ use super::type_config::{LogId, NodeId, Raft, Vote};
 
 /// Maximum number of in-flight heartbeats per member.
 const IN_FLIGHT_MAX: usize = 32;
+/// How often a leader without other members records its own progress.
+const SOLE_MEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends heartbeats while this member is the leader.
 pub struct HeartbeatSender {
@@ -83,6 +85,10 @@ impl HeartbeatSender {
             progress.update(&self.raft.metrics().borrow(), &self.links);
             let quorum_age = self.links.quorum.time_since_quorum();
             self.detector.record_leader_contact(quorum_age);
+            if members.is_empty() && responses.is_empty() {
+                let _ =
+                    tokio::time::timeout(SOLE_MEMBER_INTERVAL, self.wait_for_other_member()).await;
+            }
             for (member, matching) in members {
                 // One Hello at a time is enough.
                 let session = self.links.peers.sessions().peer_instance(member.node);
@@ -94,6 +100,14 @@ impl HeartbeatSender {
                 }
             }
         }
+    }
+
+    async fn wait_for_other_member(&self) {
+        let mut metrics = self.raft.server_metrics();
+        // An error means that openraft has stopped.
+        let _ = metrics
+            .wait_for(|now| now.membership_config.membership().nodes().count() > 1)
+            .await;
     }
 
     /// Returns the other members, each with the last entry it acknowledged under `vote`, or `None` if this member has

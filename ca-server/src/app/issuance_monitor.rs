@@ -20,6 +20,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval on a healthy server without other members, whose agents have nowhere to fail over to.
+const SOLE_MEMBER_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the other members are evaluated. Their reports arrive no faster.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a loss of contact goes unreported. Requests wait out an election, which must not remove every server from
@@ -47,6 +49,9 @@ impl IssuanceMonitor {
         let mut has_issued = false;
         while schedule.next().await {
             let blockers = contact.filter(consensus.now(), self.current_blockers());
+            if blockers.is_empty() && consensus.watch_status().borrow().members.len() == 1 {
+                schedule.delay_next_run(SOLE_MEMBER_INTERVAL);
+            }
             let offset_ms = clock_offset_ms(consensus.check_clock());
             consensus
                 .member_health()
