@@ -14,6 +14,7 @@ use mintmark_events::forecast::{self, LogLimits};
 use mintmark_fanout::PushStreams;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Trouble};
+use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
@@ -21,6 +22,7 @@ use mintmark_signer::SealStatus;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::disk_sampler::DiskSampler;
 use crate::limit_monitor::LimitMonitor;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,9 +52,12 @@ impl HealthReporter {
         let mut schedule = PeriodicSchedule::new(REPORT_INTERVAL, LoopWaker::new(), stop);
         let mut limits = LimitMonitor::default();
         let mut growth = GrowthMeter::default();
+        let mut sampler = DiskSampler::default();
         while schedule.next().await {
             let audit_growth = growth.read(&self).await;
-            let space = self.host.disk.space(&self.data_dir).unwrap_or_default();
+            let path = self.data_dir.clone();
+            let read = move |disk: &dyn Disk| disk.space(&path).unwrap_or_default();
+            let space = sampler.sample(&self.host.disk, read).await;
             let mut health = Health {
                 disk_free_bytes: space.free_bytes,
                 disk_size_bytes: space.total_bytes,

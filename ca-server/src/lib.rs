@@ -12,6 +12,7 @@
 pub mod app;
 mod cluster;
 pub mod config;
+mod disk_sampler;
 mod health;
 mod limit_monitor;
 mod openid;

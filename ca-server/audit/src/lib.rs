@@ -40,7 +40,7 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_state::{FORMAT_AUDIT_ERASURE, State};
 
 use self::archive::Archive;
-use self::disk_usage::LogDiskUsage;
+pub use self::disk_usage::LogDiskUsage;
 use self::hashes::{HashRecorder, HashStore};
 use self::released::ArchiveThrottle;
 use self::retention::RetentionJob;
@@ -175,6 +175,12 @@ impl AuditLog {
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
         self.room.total_bytes()
+    }
+
+    /// Returns a handle that measures the log's files without keeping them open.
+    #[must_use]
+    pub fn disk_usage(&self) -> LogDiskUsage {
+        self.room.clone()
     }
 
     /// Returns the log's disk usage and growth rate on this server.

@@ -13,6 +13,7 @@ use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
 use mintmark_queries::rotation::{ROTATED_KINDS, replacement_deadline};
+use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::SealStatus;
@@ -20,6 +21,7 @@ use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_state::{FederatedTrustDomain, authority_kind_name};
 use tokio_util::sync::CancellationToken;
 
+use crate::disk_sampler::DiskSampler;
 use crate::health::audit_disk_full_at;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,10 +44,15 @@ impl GaugeSampler {
     /// Updates the gauges until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut schedule = PeriodicSchedule::new(SAMPLE_INTERVAL, LoopWaker::new(), stop);
+        let mut sampler = DiskSampler::default();
         while schedule.next().await {
+            let (path, usage) = (self.data_dir.clone(), self.audit.disk_usage());
+            let read =
+                move |disk: &dyn Disk| (disk.space(&path).unwrap_or_default(), usage.total_bytes());
+            let (disk_space, audit_bytes) = sampler.sample(&self.host.disk, read).await;
             self.metrics.set_gauges(&GaugeReadings {
-                disk_space: self.host.disk.space(&self.data_dir).unwrap_or_default(),
-                audit_bytes: self.audit.disk_bytes(),
+                disk_space,
+                audit_bytes,
                 audit_disk_full_at: audit_disk_full_at(&self.consensus, self.host.clock.now()),
                 ..self.readings()
             });
