@@ -38,8 +38,8 @@ use crate::config::limits::{CONNECTIONS, ListenerLimits};
 /// Maximum connection age, which rebalances agents across servers.
 const CONNECTION_AGE: Duration = Duration::from_secs(30 * 60);
 /// Interval between server keep-alive pings. These only clean up connections from vanished agents, since agents send
-/// their own pings to detect a dead server.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(50);
+/// their own pings to detect a dead server. With the timeout and the rounding of both timers, that takes under a minute.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(46);
 /// Maximum concurrent calls per agent connection.
 const STREAMS_MAX: u32 = 256;
 /// Flow-control window size. Large enough to transfer a full batch in a few round trips, without reserving 1 MiB for

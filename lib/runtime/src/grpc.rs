@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use tokio::sync::Notify;
 use tonic::Status;
@@ -31,6 +31,7 @@ use tower::ServiceExt as _;
 
 use self::close_policy::CloseCheck;
 use self::deadline::CallDeadlines;
+use self::keep_alive_timer::KeepAliveTimer;
 use self::open_calls::OpenCalls;
 use self::preface::{HttpVersion, detect_http_version};
 use self::request_body::{CallMemoryReservation, MessageLimits, RequestBody};
@@ -54,6 +55,7 @@ mod deadline;
 mod filtered_stream;
 mod hpack;
 mod introspection;
+mod keep_alive_timer;
 mod open_calls;
 mod preface;
 mod request_body;
@@ -73,7 +75,7 @@ pub struct GrpcLimits {
     pub connections: ConnectionLimits,
     /// Maximum concurrent calls per connection.
     pub max_concurrent_streams: u32,
-    /// Interval between keep-alive probes of an idle peer.
+    /// Interval between keep-alive probes of an idle TCP peer.
     pub keep_alive_interval: Duration,
     /// Timeout for a keep-alive probe.
     pub keep_alive_timeout: Duration,
@@ -208,6 +210,7 @@ impl std::fmt::Debug for GrpcServer {
 
 /// State shared by all connections of a listener.
 struct ListenerContext {
+    keep_alive_timer: KeepAliveTimer,
     routes: Routes,
     http1_router: Option<axum::Router>,
     limits: GrpcLimits,
@@ -281,6 +284,7 @@ impl GrpcServer {
             let admission =
                 ConnectionAdmission::new(&self.limits.connections, self.metrics.clone());
             let shared = Arc::new(ListenerContext {
+                keep_alive_timer: KeepAliveTimer::new(self.limits.keep_alive_interval),
                 routes: self.routes.prepare(),
                 http1_router: self.http1_router,
                 limits: self.limits,
@@ -391,16 +395,18 @@ impl ListenerContext {
         let is_strangers = place.is_anonymous();
         let terms = self.limits.terms(is_strangers);
         let executor = TaskExecutor::new(self.tasks.clone(), "grpc call");
+        // The kernel closes the connection of a local peer that exits.
+        let is_remote = matches!(info.peer, ConnectionPeer::Tcp(_));
         let mut builder = http2::Builder::new(executor);
         builder
-            .timer(TokioTimer::new())
+            .timer(self.keep_alive_timer)
             .auto_date_header(false)
             .max_concurrent_streams(terms.max_concurrent_streams)
             .max_header_list_size(terms.max_header_list_size)
             .max_frame_size(authority_header::FRAME_SIZE_MAX)
             .initial_connection_window_size(terms.flow_control_window_bytes)
             .initial_stream_window_size(terms.flow_control_window_bytes)
-            .keep_alive_interval(self.limits.keep_alive_interval)
+            .keep_alive_interval(is_remote.then_some(self.limits.keep_alive_interval))
             .keep_alive_timeout(self.limits.keep_alive_timeout);
         let calls = is_strangers.then(OpenCalls::default);
         let close = Arc::new(Notify::new());

@@ -19,6 +19,9 @@ use tonic::body::Body;
 use super::request_body::CallMemoryReservation;
 use crate::serve::ReservedBytes;
 
+/// A stream keeps the reservation of a frame up to this size, so that its heartbeats bypass the listener's ledger.
+const KEPT_BYTES_MAX: usize = 32;
+
 /// A response body whose frames are charged to the call.
 struct MemoryAccountedBody {
     /// Dropped after a rejection, which cancels the handler's work.
@@ -27,13 +30,15 @@ struct MemoryAccountedBody {
     first: Option<Result<Frame<Bytes>, Status>>,
     /// The status with which the response was aborted.
     refused: Option<Status>,
+    /// The size and reservation of the last small frame.
+    kept: Option<(usize, Arc<ReservedBytes>)>,
     call: Arc<CallMemoryReservation>,
 }
 
 /// Bytes that have not been sent yet, with their reservation.
 struct UnsentBytes {
     bytes: Bytes,
-    _held: ReservedBytes,
+    _held: Arc<ReservedBytes>,
 }
 
 impl AsRef<[u8]> for UnsentBytes {
@@ -55,6 +60,7 @@ pub(super) async fn reserve_response_memory(
         body: Some(body),
         first: None,
         refused: None,
+        kept: None,
         call,
     };
     // Poll only once: a stream may be idle for hours.
@@ -70,13 +76,23 @@ pub(super) async fn reserve_response_memory(
 }
 
 impl MemoryAccountedBody {
-    fn charge(&self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, Status> {
+    fn reserve(&mut self, length: usize) -> Result<Arc<ReservedBytes>, Status> {
+        let held = match self.kept.take() {
+            // A second owner would be a frame that has not been sent yet.
+            Some((size, held)) if size == length && Arc::strong_count(&held) == 1 => held,
+            _ => Arc::new(self.call.reserve_response_memory(length)?),
+        };
+        self.kept = (length <= KEPT_BYTES_MAX).then(|| (length, Arc::clone(&held)));
+        Ok(held)
+    }
+
+    fn charge(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, Status> {
         let bytes = match frame.into_data() {
             Ok(bytes) if !bytes.is_empty() => bytes,
             Ok(empty) => return Ok(Frame::data(empty)),
             Err(trailers) => return Ok(trailers),
         };
-        let held = self.call.reserve_response_memory(bytes.len())?;
+        let held = self.reserve(bytes.len())?;
         let waiting = UnsentBytes { bytes, _held: held };
         Ok(Frame::data(Bytes::from_owner(waiting)))
     }
