@@ -19,6 +19,7 @@ use crate::unix;
 mod delivery;
 mod os;
 mod public;
+mod socket_watch;
 pub mod unix_listener;
 
 pub use self::delivery::TcpAckTracker;

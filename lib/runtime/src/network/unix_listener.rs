@@ -16,6 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
+use super::socket_watch::SocketWatch;
 use crate::disk::os::create_directories;
 use crate::disk::{Disk, OsDisk, without_blocking_other_tasks};
 use crate::error_text::describe_with_causes;
@@ -102,6 +103,9 @@ pub struct UnixListener {
     mode: SocketPermissions,
     /// The timer for checking that the socket file still exists.
     check_timer: Interval,
+    /// Suspends the timer while the file is untouched. Pod volumes have none, since they could exhaust the node's
+    /// inotify instances.
+    watch: Option<SocketWatch>,
     /// The running check, which is stored here because `accept` can be cancelled.
     check: Option<SocketCheck>,
     reachable: watch::Sender<bool>,
@@ -112,7 +116,7 @@ pub struct UnixListener {
 /// Yields the outcome of binding again, or `None` if the socket file is intact.
 type SocketCheck = Pin<Box<dyn Future<Output = Option<Result<UnixListener, BindError>>> + Send>>;
 
-/// How often a listener checks that its socket file still exists.
+/// The minimum interval between checks that the socket file still exists.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl UnixListener {
@@ -130,7 +134,10 @@ impl UnixListener {
         }
         // Remember the actual mode of an existing directory, because other users may rely on it for their own sockets.
         let directory = create_parent(path, mode.directory)?;
-        Self::bind_address(path, path, SocketPermissions { directory, ..mode }).await
+        let mut listener =
+            Self::bind_address(path, path, SocketPermissions { directory, ..mode }).await?;
+        listener.watch = SocketWatch::new(path).ok();
+        Ok(listener)
     }
 
     /// Binds a socket in a directory that clients mount as a volume at another path, so `path` may exceed the length of
@@ -188,6 +195,7 @@ impl UnixListener {
             file,
             mode,
             check_timer,
+            watch: None,
             check: None,
             reachable: watch::Sender::new(true),
             is_in_volume: false,
@@ -240,6 +248,7 @@ impl UnixListener {
             Ok(again) => {
                 tracing::warn!(path = %path.display(), "the socket was removed; recreated it");
                 self.listener = again.listener;
+                self.watch = again.watch;
                 std::mem::replace(&mut self.file, again.file).forget();
                 self.reachable.send_replace(true);
             }
@@ -333,9 +342,12 @@ impl Listener for UnixListener {
         loop {
             let is_checking = self.check.is_some();
             let check = self.check.as_mut();
+            // Nothing reports when the path of an unreachable socket becomes free.
+            let is_reachable = *self.reachable.borrow();
+            let watch = self.watch.as_mut().filter(|_| is_reachable);
             let (stream, _) = tokio::select! {
                 accepted = self.listener.accept() => accepted?,
-                _ = self.check_timer.tick(), if !is_checking => {
+                () = wait_for_check(watch, &mut self.check_timer), if !is_checking => {
                     self.check = Some(self.start_check());
                     continue;
                 }
@@ -361,6 +373,17 @@ impl Listener for UnixListener {
 
     fn watch_socket_file(&self) -> Option<watch::Receiver<bool>> {
         Some(self.reachable.subscribe())
+    }
+}
+
+/// Waits until the socket file should be checked. Cancel safe.
+async fn wait_for_check(mut watch: Option<&mut SocketWatch>, timer: &mut Interval) {
+    if let Some(watch) = &mut watch {
+        watch.wait_until_due().await;
+    }
+    timer.tick().await;
+    if let Some(watch) = watch {
+        watch.record_check();
     }
 }
 

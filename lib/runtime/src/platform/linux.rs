@@ -10,6 +10,7 @@ use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::socket::{Backlog, getsockopt, sockopt};
 use nix::time::ClockId;
+use rustix::fs::inotify;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 /// The program that opens a URL in the user's browser.
@@ -32,6 +33,18 @@ pub(crate) fn is_mount_point(path: &Path) -> Option<bool> {
 /// Returns the host name. It is read from a file, so that each simulated host can have its own name.
 pub(crate) fn host_name(read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Option<String> {
     String::from_utf8(read(Path::new("/proc/sys/kernel/hostname")).ok()?).ok()
+}
+
+/// Returns a non-blocking descriptor that becomes readable when a file is unlinked, or when it or its directory is
+/// moved or changes its permissions.
+pub(crate) fn watch_file(path: &Path) -> io::Result<OwnedFd> {
+    let watcher = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
+    // A bound socket keeps its inode alive, so unlinking it only changes the link count.
+    let events = inotify::WatchFlags::ATTRIB | inotify::WatchFlags::MOVE_SELF;
+    for watched in path.ancestors().take(2) {
+        inotify::add_watch(&watcher, watched, events)?;
+    }
+    Ok(watcher)
 }
 
 /// Returns the highest soft limit of open files that can be set under this hard limit.

@@ -25,6 +25,10 @@ pub(crate) fn host_name(_read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Opt
     nix::unistd::gethostname().ok()?.into_string().ok()
 }
 
+pub(crate) fn watch_file(_path: &Path) -> io::Result<OwnedFd> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// The hard limit is usually infinite, but setrlimit(2) may refuse a soft limit above `OPEN_MAX`.
 pub(crate) fn open_files_max(hard: u64) -> u64 {
     hard.min(10_240)

@@ -104,6 +104,27 @@ async fn a_socket_that_is_removed_with_its_folder_is_made_again() {
     while_accepting(&mut listener, client).await;
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_socket_is_not_checked_until_it_is_removed() {
+    let folder = folder();
+    let path = folder.path().join("api.sock");
+    let mut listener = UnixListener::bind(&path, SocketPermissions::PUBLIC)
+        .await
+        .unwrap();
+    let mut timer = interval(Duration::from_millis(1));
+    let mut is_due_within = async |millis| {
+        let due = wait_for_check(listener.watch.as_mut(), &mut timer);
+        tokio::time::timeout(Duration::from_millis(millis), due)
+            .await
+            .is_ok()
+    };
+    assert!(is_due_within(10_000).await);
+    assert!(!is_due_within(20).await);
+    std::fs::remove_file(&path).unwrap();
+    assert!(is_due_within(10_000).await);
+}
+
 /// As when an administrator briefly restricts the directory, or moves the socket aside.
 #[tokio::test]
 async fn a_socket_that_comes_back_by_itself_is_reachable_again() {
