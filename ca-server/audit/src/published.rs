@@ -4,16 +4,18 @@
 //! Only data covered by a checkpoint is served, so the contents of a path never change. Transport and access control
 //! are in `ca_server_api::services::audit` and [`super::web`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mintmark_consensus::Consensus;
-use mintmark_proto::mintmark::state::v1::Checkpoint;
+use mintmark_proto::mintmark::state::v1::{Checkpoint, LogKey};
 use mintmark_state::State;
 use mintmark_state::erased::is_erased;
 use mintmark_tlog::offline::OfflineProof;
 use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel, encode_bundle};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::SemaphorePermit;
 
@@ -30,6 +32,8 @@ pub const HASH_WAIT_MAX: Duration = Duration::from_secs(3);
 pub struct PublishedLog {
     consensus: Consensus,
     audit: AuditLog,
+    /// The checkpoint of the last proof, and the key that signed it.
+    last_proved: Arc<Mutex<Option<(LogKey, Checkpoint)>>>,
 }
 
 /// The kind of client that reads the log.
@@ -90,7 +94,11 @@ impl From<LeavesError> for TileError {
 impl PublishedLog {
     #[must_use]
     pub fn new(consensus: Consensus, audit: AuditLog) -> Self {
-        Self { consensus, audit }
+        Self {
+            consensus,
+            audit,
+            last_proved: Arc::default(),
+        }
     }
 
     /// Returns the log's origin, or `None` before the cluster is initialized.
@@ -166,9 +174,9 @@ impl PublishedLog {
     /// If no checkpoint covers the leaf, or the data is unavailable.
     pub fn prove_leaf(&self, index: u64) -> BoxFuture<'_, Result<OfflineProof, TileError>> {
         Box::pin(async move {
-            // Use the latest checkpoint, even if it has not been cosigned.
-            let last = |state: &State| state.latest_checkpoint().cloned();
-            let signed = self.consensus.read(last).filter(|last| index < last.size);
+            let signed = self
+                .consensus
+                .read(|state| self.checkpoint_covering(state, index));
             let signed = signed.ok_or(TileError::NotCheckpointed {
                 checkpoint_size: index,
             })?;
@@ -188,6 +196,23 @@ impl PublishedLog {
                 checkpoint: signed.note,
             })
         })
+    }
+
+    /// Prefers the checkpoint of the last proof, whose hashes need no further write. Otherwise, returns the latest one,
+    /// even if it has not been cosigned.
+    fn checkpoint_covering(&self, state: &State, index: u64) -> Option<Checkpoint> {
+        let (key, mut last) = (state.log_key()?, self.last_proved.lock());
+        if let Some((signer, signed)) = &*last
+            && signer == key
+            && index < signed.size
+        {
+            return Some(signed.clone());
+        }
+        let latest = state
+            .latest_checkpoint()
+            .filter(|latest| index < latest.size)?;
+        *last = Some((key.clone(), latest.clone()));
+        Some(latest.clone())
     }
 
     /// Reads the leaves in `first..end`.

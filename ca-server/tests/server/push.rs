@@ -506,8 +506,23 @@ async fn an_agent_gets_a_proof_for_its_own_svid_and_for_a_token() {
     let hash = svid_hash_of_certificate(&svid.chain[0]).unwrap();
     assert_eq!(proved(&agent, svid.leaf).await, hash);
 
+    let again = wire::ProveIssuanceRequest { leaf: svid.leaf };
+    let first = agent.push().prove_issuance(again).await.unwrap();
+    let entry_id = entry(&server, agent.id(), "/a").await.id;
+    let consensus = server.consensus();
+    eventually("a newer checkpoint", async || {
+        consensus.read(|state| state.latest_checkpoint().unwrap().size == state.audit_size())
+    })
+    .await;
+    let second = agent.push().prove_issuance(again).await.unwrap();
+    assert_eq!(
+        first.get_ref(),
+        second.get_ref(),
+        "the checkpoint is reused"
+    );
+
     let request = wire::IssueJwtRequest {
-        entry_id: entry(&server, agent.id(), "/a").await.id,
+        entry_id,
         entry_revision: 0,
         audience: vec!["b".to_owned()],
         ..wire::IssueJwtRequest::default()
