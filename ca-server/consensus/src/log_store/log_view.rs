@@ -455,7 +455,6 @@ mod tests {
         view.trim_tail();
         let (from_disk, tail) = view.read(0, u64::MAX);
         assert_eq!(from_disk, Some((0, 1000)));
-        view.trim_tail();
         assert_eq!(indices(&tail).first(), Some(&1000));
         view.record_durable(std::iter::once((truncation_count, 6000)));
         view.trim_tail();

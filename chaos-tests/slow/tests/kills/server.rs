@@ -64,7 +64,7 @@ fn a_server_that_is_killed_while_it_writes_breaks_no_promise() {
     let mut cluster = cluster();
     for file in [
         // An SVID is issued; leaves are copied; a snapshot is made.
-        "data/server-1/raft/log.redb",
+        "data/server-1/raft/log.journal",
         "audit.jsonl",
         "audit.jsonl.cursor",
         "data/server-1/raft/state.redb",
