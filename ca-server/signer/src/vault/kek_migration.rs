@@ -15,7 +15,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 
 use super::kek::durability::Durability;
-use super::kek::{KekError, KekSettings, SealedKeyPair, staged_file};
+use super::kek::{KekError, KekSettings, KekSource, SealedKeyPair, staged_file};
 use super::kek_keeper::LoadSettings;
 use super::next_start::try_local_key;
 use super::wrap::VaultKeyPair;
@@ -323,14 +323,24 @@ impl Vault {
                 ", and the previous key cannot be verified either, so do not restart this server";
         }
         let next_step = match durability {
-            Durability::NeedsConfirmation => format!(
-                "if that file outlasts a reboot and the replacement of any container, add \"{key}\" to the list \
-                 `kek.durable_files`, and repeat the migration. Otherwise, {USE_KEY_FILE}"
-            ),
+            Durability::NeedsConfirmation => advice_to_confirm(key),
             _ if has_fallback => PROVE_BY_RESTART.to_owned(),
-            _ => USE_KEY_FILE.to_owned(),
+            _ => self.advice_without_fallback(host, settings).await,
         };
         Err(Obstacle::new(problem, &next_step))
+    }
+
+    /// A previous key file that still works lacks only its confirmation to serve as the fallback.
+    async fn advice_without_fallback(&self, host: &Host, settings: &KekSettings) -> String {
+        let previous = self.protection();
+        let key = &previous.settings.local;
+        if settings.durability(key, &*host.disk, &self.file) == Durability::NeedsConfirmation
+            && self.stored_under(host, &previous.settings).await.is_some()
+        {
+            advice_to_confirm(key)
+        } else {
+            USE_KEY_FILE.to_owned()
+        }
     }
 
     /// Only the first attempt after a start counts, because the operator may have acted on its result since.
@@ -365,6 +375,13 @@ fn seal_locally(
 ) -> Result<SealedKeyPair, KekError> {
     SealedKeyPair::seal_locally(&*host.disk, file, pair, &settings.local, &*host.entropy)?
         .ok_or(KekError::NoLocalKey)
+}
+
+fn advice_to_confirm(key: &KekSource) -> String {
+    format!(
+        "if \"{key}\" outlasts a reboot and the replacement of any container, add it to the list \
+         `kek.durable_files`, and repeat the migration. Otherwise, {USE_KEY_FILE}"
+    )
 }
 
 fn advice_after_reseal(protection: &Protection) -> String {

@@ -32,6 +32,7 @@ const LOCAL_KEYS: [(&str, &str); 8] = [
     ("/store/scratch", "/pod/scratch"),
 ];
 const KEY_FILE: usize = 0;
+const OUTSIDE_FILE: usize = 1;
 const SECRET: usize = 6;
 const SCRATCH_FILE: usize = 7;
 
@@ -436,4 +437,25 @@ async fn a_restart_proves_only_a_credential_that_it_delivered() {
         }
         assert_eq!(world.is_complete, key == SECRET);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn confirming_the_previous_file_allows_the_restart_that_proves_a_credential() {
+    let mut world = Box::pin(World::new(0)).await;
+    world.durable_files = vec!["/etc/kek".into()];
+    world.config.local = OUTSIDE_FILE;
+    Box::pin(world.submit(false, false)).await;
+    assert!(world.is_complete);
+    world.config.local = SECRET;
+    for (confirmed, expected) in [
+        (None, "if \"/etc/kek\""),
+        (Some("/etc/kek"), "then restart"),
+    ] {
+        world.durable_files = confirmed.into_iter().map(PathBuf::from).collect();
+        Box::pin(world.submit(false, false)).await;
+        let health = world.vault.as_ref().unwrap().kek_health();
+        assert!(health.migration_next_step.contains(expected), "{health:?}");
+    }
+    Box::pin(world.restart(true)).await;
+    assert!(world.is_complete);
 }
