@@ -118,14 +118,21 @@ impl PolicyEvaluator {
     /// # Errors
     /// If the child process fails or the policy has an error.
     pub async fn evaluate(&self, query: &PolicyQuery) -> Result<Vec<PolicyVerdict>, String> {
+        let verdicts = self.evaluate_each(query).await?;
+        let error = verdicts.iter().find_map(|one| one.error.clone());
+        error.map_or(Ok(verdicts), Err)
+    }
+
+    /// Like [`Self::evaluate`], but leaves an error in the verdict of the event that caused it.
+    ///
+    /// # Errors
+    /// If the child process fails.
+    pub async fn evaluate_each(&self, query: &PolicyQuery) -> Result<Vec<PolicyVerdict>, String> {
         let input = serde_json::to_vec(query).map_err(|error| error.to_string())?;
         let verdicts: Vec<PolicyVerdict> = self.run(&["policy", "evaluate"], &input).await?;
         if verdicts.len() != query.events.len() {
             return Err("it did not return a verdict for every event".to_owned());
         }
-        match verdicts.iter().find_map(|one| one.error.clone()) {
-            Some(error) => Err(error),
-            None => Ok(verdicts),
-        }
+        Ok(verdicts)
     }
 }

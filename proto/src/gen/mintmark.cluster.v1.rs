@@ -1171,6 +1171,9 @@ pub struct CheckEntriesRequest {
     pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "4")]
     pub others: ::prost::alloc::vec::Vec<OtherChange>,
+    /// Judge each creation and update by itself. Otherwise, and before 0.6, roles, the policy and approvals judge whole batches.
+    #[prost(bool, tag = "5")]
+    pub separately: bool,
 }
 /// A change to something other than an entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1255,10 +1258,14 @@ pub struct CheckEntriesResponse {
 pub mod check_entries_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Result {
+        /// a gRPC status
         #[prost(int32, tag = "1")]
         pub code: i32,
         #[prost(string, tag = "2")]
         pub message: ::prost::alloc::string::String,
+        /// only for entries; unset before 0.6, or if an earlier check refused the entry
+        #[prost(bool, optional, tag = "3")]
+        pub needs_approval: ::core::option::Option<bool>,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Parent {

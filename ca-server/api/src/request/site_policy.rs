@@ -4,7 +4,7 @@
 //! Any evaluation failure denies the action. Each action is evaluated once, and is not re-evaluated after approval.
 
 use mintmark_access::proposer::Proposer;
-use mintmark_access::site_policy::{PolicyEvent, PolicyQuery};
+use mintmark_access::site_policy::{PolicyEvent, PolicyQuery, PolicyVerdict};
 use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_state::{FORMAT_GUARDS, State};
@@ -12,13 +12,6 @@ use mintmark_state::{FORMAT_GUARDS, State};
 use super::RequestGuard;
 use super::denials::DenialTarget;
 use super::error::ApiError;
-
-/// Whether a denial is written to the audit log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Denial {
-    Recorded,
-    Unrecorded,
-}
 
 impl RequestGuard {
     /// Evaluates the policy for an action. The returned proposer carries the policy revision and the number of required
@@ -28,98 +21,107 @@ impl RequestGuard {
     /// `ApiError::PolicyDenied`, or `ApiError::PolicyFailed` if evaluation fails.
     pub async fn evaluate_site_policy(
         &self,
-        proposer: Proposer,
-        action: &Body,
-    ) -> Result<Proposer, ApiError> {
-        self.consult_policy(proposer, action, None).await
-    }
-
-    /// Evaluates the policy on the state of a dry run, without recording an audit event.
-    ///
-    /// # Errors
-    /// As for [`Self::evaluate_site_policy`].
-    pub async fn preview_site_policy(
-        &self,
-        proposer: Proposer,
-        action: &Body,
-        dry_run: &State,
-    ) -> Result<Proposer, ApiError> {
-        self.consult_policy(proposer, action, Some(dry_run)).await
-    }
-
-    async fn consult_policy(
-        &self,
         mut proposer: Proposer,
         action: &Body,
-        dry_run: Option<&State>,
     ) -> Result<Proposer, ApiError> {
         let actor = &proposer.actor;
-        let now = self.host.clock.now();
-        let question = |state: &State| {
-            let policy = state.policy();
-            let was_asked = actor.policy_revision == policy.revision;
-            (!was_asked && state.is_subject_to_policy(actor, action))
-                .then(|| (policy.clone(), state.changes_of(actor, action)))
-        };
-        let (asked, denial) = match dry_run {
-            Some(state) => (question(state), Denial::Unrecorded),
-            None => (self.consensus.read(question), Denial::Recorded),
-        };
-        let Some((policy, changes)) = asked else {
+        let question = |state: &State| self.policy_query(actor, action, state);
+        let Some((revision, question)) = self.consensus.read(question) else {
             return Ok(proposer);
         };
         let approvals = match self.find_earlier_request(&proposer, action) {
             Some(known) => known.approvals_needed,
-            None => {
-                let event = |change| PolicyEvent::new(change, &actor.spiffe_id, now);
-                let events = changes.iter().map(event).collect();
-                self.judge(actor, policy.text, events, denial).await?
-            }
+            None => self.judge(actor, &question).await?,
         };
-        proposer.actor.policy_revision = policy.revision;
+        proposer.actor.policy_revision = revision;
         proposer.actor.policy_approvals = approvals;
-        let can_wait = |state: &State| state.needs_approval(&proposer.actor, action);
-        if approvals > 0 && !self.consensus.read(can_wait) {
-            // Earlier formats do not support approval requests for secret access, and would grant access immediately.
-            self.check_cluster_format(FORMAT_GUARDS)?;
-        }
+        self.check_can_await_approval(&proposer.actor, action)?;
         Ok(proposer)
     }
 
-    /// Evaluates an action's events, and returns the number of approvals required.
-    async fn judge(
+    /// Returns the verdict on each event of an action in a dry run, or none if the policy does not apply. Records no
+    /// audit event.
+    pub async fn preview_site_policy(
         &self,
         actor: &Actor,
-        policy: String,
-        events: Vec<PolicyEvent>,
-        denial: Denial,
-    ) -> Result<u32, ApiError> {
-        let question = PolicyQuery { policy, events };
-        let verdicts = self.policy_evaluator.evaluate(&question).await;
-        let objections = verdicts.as_deref().unwrap_or_default();
-        let denies = objections.iter().position(|one| !one.deny.is_empty());
-        let cause = denies.or_else(|| objections.iter().position(|one| one.approvals > 0));
-        let decided = verdicts.map_err(ApiError::PolicyFailed).and_then(|all| {
-            let reasons: Vec<_> = all.iter().flat_map(|one| one.deny.clone()).collect();
-            match reasons.is_empty() {
-                true => Ok(all
-                    .iter()
-                    .map(|one| one.approvals)
-                    .max()
-                    .unwrap_or_default()),
-                false => Err(ApiError::PolicyDenied(reasons.join("; "))),
-            }
-        });
+        action: &Body,
+        dry_run: &State,
+    ) -> Vec<PolicyVerdict> {
+        let Some((_, question)) = self.policy_query(actor, action, dry_run) else {
+            return Vec::new();
+        };
+        let verdicts = self.policy_evaluator.evaluate_each(&question).await;
+        verdicts.unwrap_or_else(|error| {
+            let failed = PolicyVerdict {
+                error: Some(error),
+                ..PolicyVerdict::default()
+            };
+            vec![failed; question.events.len()]
+        })
+    }
+
+    /// Returns the policy's revision and input, if the action still has to be evaluated.
+    fn policy_query(
+        &self,
+        actor: &Actor,
+        action: &Body,
+        state: &State,
+    ) -> Option<(u64, PolicyQuery)> {
+        let (policy, now) = (state.policy(), self.host.clock.now());
+        if actor.policy_revision == policy.revision || !state.is_subject_to_policy(actor, action) {
+            return None;
+        }
+        let changes = state.changes_of(actor, action);
+        let event = |change| PolicyEvent::new(change, &actor.spiffe_id, now);
+        let question = PolicyQuery {
+            policy: policy.text.clone(),
+            events: changes.iter().map(event).collect(),
+        };
+        Some((policy.revision, question))
+    }
+
+    pub(crate) fn check_can_await_approval(
+        &self,
+        actor: &Actor,
+        action: &Body,
+    ) -> Result<(), ApiError> {
+        let can_wait = |state: &State| state.needs_approval(actor, action);
+        if actor.policy_approvals > 0 && !self.consensus.read(can_wait) {
+            // Earlier formats do not support approval requests for secret access, and would grant access immediately.
+            self.check_cluster_format(FORMAT_GUARDS)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of approvals that the verdicts on an action's events require, or their denial.
+    pub(crate) fn required_approvals(&self, verdicts: &[PolicyVerdict]) -> Result<u32, ApiError> {
+        if let Some(error) = verdicts.iter().find_map(|one| one.error.clone()) {
+            return Err(ApiError::PolicyFailed(error));
+        }
+        let reasons: Vec<_> = verdicts.iter().flat_map(|one| one.deny.clone()).collect();
+        if !reasons.is_empty() {
+            return Err(ApiError::PolicyDenied(reasons.join("; ")));
+        }
         let has_rule = |state: &State| state.approval_rule().is_some();
-        let decided = match decided {
-            Ok(1..) if !self.consensus.read(has_rule) => Err(ApiError::PolicyDenied(
+        match verdicts.iter().map(|one| one.approvals).max() {
+            Some(1..) if !self.consensus.read(has_rule) => Err(ApiError::PolicyDenied(
                 "it requires approval, but approvals are disabled; an admin can enable them with `mintmark \
                  governance approvals --require 1`"
                     .to_owned(),
             )),
-            decided => decided,
-        };
-        if decided.is_err() && denial == Denial::Recorded {
+            approvals => Ok(approvals.unwrap_or_default()),
+        }
+    }
+
+    /// Evaluates an action's events, and returns the number of approvals required.
+    async fn judge(&self, actor: &Actor, question: &PolicyQuery) -> Result<u32, ApiError> {
+        let verdicts = self.policy_evaluator.evaluate(question).await;
+        let objections = verdicts.as_deref().unwrap_or_default();
+        let denies = objections.iter().position(|one| !one.deny.is_empty());
+        let cause = denies.or_else(|| objections.iter().position(|one| one.approvals > 0));
+        let verdicts = verdicts.map_err(ApiError::PolicyFailed);
+        let decided = verdicts.and_then(|all| self.required_approvals(&all));
+        if decided.is_err() {
             // Earlier formats do not record a target, and identify a command by its first event.
             let is_detailed = self.consensus.read(State::records_detailed_denials);
             let event = question

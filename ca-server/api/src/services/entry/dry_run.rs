@@ -7,7 +7,7 @@ mod other_changes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mintmark_access::proposer::Proposer;
+use mintmark_access::site_policy::PolicyVerdict;
 use mintmark_access::{Caller, Permit};
 use mintmark_governance::role::Permission;
 use mintmark_proto::convert::entry::default_update_mask;
@@ -50,6 +50,7 @@ impl EntryService {
             request.others.len(),
         ];
         counts.into_iter().try_for_each(check_batch_size)?;
+        let separately = request.separately;
         let mut rehearsal = Rehearsal::new(&self.0, caller, permit).await;
         let mut other_results = vec![response::Result::default(); request.others.len()];
         let mut others = OtherChanges {
@@ -71,15 +72,15 @@ impl EntryService {
         });
         let created = created.collect();
         let body = |entries| Body::CreateEntries(CreateEntries { entries });
-        let mut outcomes = rehearsal.try_items(created, body).await?;
+        let mut outcomes = rehearsal.try_items(created, separately, body).await?;
         let updated = request.update.iter().map(|bytes| {
             let update = decode(bytes)?;
             self.updated(permit, &update, Some(&default_update_mask(&update)))
         });
         let updated = updated.collect();
         let body = |updates| Body::UpdateEntries(UpdateEntries { updates });
-        outcomes.extend(rehearsal.try_items(updated, body).await?);
-        let accepted = Vec::from_iter(outcomes.iter().filter_map(|outcome| match outcome {
+        outcomes.extend(rehearsal.try_items(updated, separately, body).await?);
+        let accepted = Vec::from_iter(outcomes.iter().filter_map(|(outcome, _)| match outcome {
             ItemOutcome::Decided(item) if item.refusal() == Refusal::Unspecified => {
                 item.entry.as_ref()
             }
@@ -92,7 +93,7 @@ impl EntryService {
             .map(|id| parse_id(id).map(|id| id.to_string()));
         let deleted = deleted.collect();
         let body = |ids| Body::DeleteEntries(DeleteEntries { ids });
-        let deletions = rehearsal.try_items(deleted, body).await?;
+        let deletions = rehearsal.try_items(deleted, false, body).await?;
         Box::pin(others.try_stage(Stage::Last, &[], &mut rehearsal)).await;
 
         let by_parent: BTreeMap<_, _> = accepted
@@ -111,12 +112,8 @@ impl EntryService {
                     agents,
                 })
             });
-        let results = outcomes.iter().chain(&deletions).map(|outcome| {
-            let types::Status { code, message } = outcome.status();
-            response::Result { code, message }
-        });
         Ok(CheckEntriesResponse {
-            results: results.collect(),
+            results: outcomes.iter().chain(&deletions).map(to_wire).collect(),
             other_results,
             parents: parents.collect(),
             needs_approval: rehearsal.needs_approval,
@@ -125,8 +122,24 @@ impl EntryService {
     }
 }
 
+fn to_wire((outcome, needs_approval): &(ItemOutcome, Option<bool>)) -> response::Result {
+    let types::Status { code, message } = outcome.status();
+    response::Result {
+        code,
+        message,
+        needs_approval: *needs_approval,
+    }
+}
+
 fn decode(bytes: &[u8]) -> Result<types::Entry, ApiError> {
     types::Entry::decode(bytes).map_err(|error| ApiError::invalid("entry", error))
+}
+
+/// A command that the policy allows.
+struct AdmittedCommand {
+    actor: Actor,
+    body: Body,
+    needs_approval: bool,
 }
 
 struct Rehearsal<'a> {
@@ -134,7 +147,7 @@ struct Rehearsal<'a> {
     /// Held for the whole dry run, to limit each caller to one copy of the state at a time.
     slot: QuerySlot,
     state: State,
-    proposer: Proposer,
+    actor: Actor,
     needs_approval: bool,
     is_read_only: bool,
 }
@@ -149,9 +162,9 @@ impl<'a> Rehearsal<'a> {
             && [Permission::RegisterTemporarily, Permission::RevokeAccess]
                 .into_iter()
                 .all(|one| permit.permitted_scopes(&state, one).is_nowhere());
-        let mut proposer = permit.proposer();
+        let mut actor = permit.proposer().actor;
         if is_read_only {
-            proposer.actor = Actor {
+            actor = Actor {
                 kind: Kind::Local.into(),
                 ..Actor::default()
             };
@@ -160,50 +173,90 @@ impl<'a> Rehearsal<'a> {
             guard,
             slot,
             state,
-            proposer,
+            actor,
             needs_approval: false,
             is_read_only,
         }
     }
 
-    async fn try_items<T: Message>(
+    /// Returns the outcome of each item and, if the item got that far, whether it needs approval.
+    async fn try_items<T: Message + Clone>(
         &mut self,
         items: Vec<Result<T, ApiError>>,
+        separately: bool,
         body: impl Fn(Vec<T>) -> Body + Send,
-    ) -> Result<Vec<ItemOutcome>, ApiError> {
+    ) -> Result<Vec<(ItemOutcome, Option<bool>)>, ApiError> {
         let (acceptable, places) = sort(items);
-        let mut decided = Vec::new();
+        let (mut decided, mut approvals) = (Vec::new(), Vec::new());
         for part in parts(acceptable) {
-            let count = part.len();
-            match self.try_command(body(part)).await {
-                Ok(items) => {
-                    decided.extend(items.into_iter().map(Box::new).map(ItemOutcome::Decided))
-                }
-                Err(error) => {
-                    let error = Arc::new(error);
-                    decided.extend((0..count).map(|_| ItemOutcome::Failed(Arc::clone(&error))));
-                }
+            let size = if separately { 1 } else { part.len() };
+            // An evaluation starts a process, so it covers the whole part. Each entry is one event.
+            let whole = body(part.clone());
+            let verdicts = self.policy_verdicts(&whole).await;
+            let (mut verdicts, mut commands) = (verdicts.chunks(size), Vec::new());
+            // As in a real batch, all items are admitted before the first one changes the state.
+            for items in part.chunks(size) {
+                let verdicts = verdicts.next().unwrap_or_default();
+                commands.push(self.admit(body(items.to_vec()), verdicts));
+                tokio::task::yield_now().await;
             }
-            tokio::task::yield_now().await;
+            for command in commands {
+                let needs_approval = command.as_ref().ok().map(|one| one.needs_approval);
+                match command.and_then(|one| self.apply(&one)) {
+                    Ok(items) => {
+                        decided.extend(items.into_iter().map(Box::new).map(ItemOutcome::Decided))
+                    }
+                    Err(error) => {
+                        let error = Arc::new(error);
+                        decided.extend((0..size).map(|_| ItemOutcome::Failed(Arc::clone(&error))));
+                    }
+                }
+                approvals.resize(decided.len(), needs_approval);
+                tokio::task::yield_now().await;
+            }
         }
-        merge(places, decided)
+        let mut approvals = approvals.into_iter();
+        let approvals = Vec::from_iter(places.iter().map(|error| match error {
+            Some(_) => None,
+            None => approvals.next().flatten(),
+        }));
+        Ok(merge(places, decided)?.into_iter().zip(approvals).collect())
     }
 
-    async fn try_command(&mut self, body: Body) -> Result<Vec<ItemResult>, ApiError> {
-        let judged = self
-            .guard
-            .preview_site_policy(self.proposer.clone(), &body, &self.state);
-        let actor = Box::pin(judged).await?.actor;
+    async fn policy_verdicts(&self, body: &Body) -> Vec<PolicyVerdict> {
+        let guard = self.guard;
+        Box::pin(guard.preview_site_policy(&self.actor, body, &self.state)).await
+    }
+
+    fn admit(
+        &mut self,
+        body: Body,
+        verdicts: &[PolicyVerdict],
+    ) -> Result<AdmittedCommand, ApiError> {
+        let (state, mut actor) = (&self.state, self.actor.clone());
+        if !verdicts.is_empty() {
+            actor.policy_revision = state.policy().revision;
+            actor.policy_approvals = self.guard.required_approvals(verdicts)?;
+            self.guard.check_can_await_approval(&actor, &body)?;
+        }
         let now = self.guard.host.clock.now();
-        if let Some(format) = self.state.format_for_guards(&actor, &body, now) {
+        if let Some(format) = state.format_for_guards(&actor, &body, now) {
             self.guard.check_cluster_format(format)?;
         }
-        let needs_approval = self.state.needs_approval(&actor, &body);
+        Ok(AdmittedCommand {
+            needs_approval: self.slot.run_timed(|| state.needs_approval(&actor, &body)),
+            actor,
+            body,
+        })
+    }
+
+    fn apply(&mut self, command: &AdmittedCommand) -> Result<Vec<ItemResult>, ApiError> {
+        let now = self.guard.host.clock.now();
         let result = self
             .slot
-            .run_timed(|| self.state.rehearse(&actor, &body, now));
+            .run_timed(|| self.state.rehearse(&command.actor, &command.body, now));
         check_accepted(&result)?;
-        self.needs_approval |= needs_approval;
+        self.needs_approval |= command.needs_approval;
         Ok(result.items)
     }
 }

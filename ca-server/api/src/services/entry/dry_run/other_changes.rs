@@ -97,7 +97,9 @@ impl Rehearsal<'_> {
             }
         };
         if let Some(body) = body {
-            self.try_command(body).await?;
+            let verdicts = self.policy_verdicts(&body).await;
+            let command = self.admit(body, &verdicts)?;
+            self.apply(&command)?;
         }
         Ok(())
     }
