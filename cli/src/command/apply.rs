@@ -17,11 +17,10 @@ mod ownership;
 mod pending;
 pub mod plan;
 mod policy;
-mod rehearse;
 pub mod report;
 mod secrets;
 mod settings;
-mod triage;
+mod verdicts;
 
 use std::path::PathBuf;
 
@@ -38,7 +37,8 @@ use self::files::Files;
 use self::plan::{Change, Kind, Plan, Status, Target, Verb};
 use self::secrets::Readers;
 use super::entry::document::EntryDocument;
-use super::entry::warnings::print_warnings;
+use super::entry::dry_run::DryRun;
+use super::entry::warnings::{Outlook, print_warnings, print_warnings_with};
 use super::withdrawal::{Withdrawn, print_delays};
 
 /// Flags that select the desired configuration.
@@ -138,7 +138,7 @@ pub async fn diff(DiffArgs { files }: DiffArgs, context: &Context) -> Result<(),
     .await
 }
 
-/// Plans the changes, applies or rehearses them, and prints warnings. A dry run returns even a refused plan, because the
+/// Plans the changes, executes them, and prints warnings. A dry run returns even a refused plan, because the
 /// user needs to review it.
 pub async fn reconcile(options: &Options, context: &Context) -> Result<Plan, Failure> {
     let mut files = files::read(options, context)?;
@@ -158,11 +158,13 @@ pub async fn reconcile(options: &Options, context: &Context) -> Result<Plan, Fai
         return Err(refusal);
     }
     notices::print(&plan);
-    if options.dry_run {
-        if plan.refusal.is_none() {
-            Box::pin(rehearse::rehearse(&mut plan.changes, &target)).await?;
-        }
-    } else if Box::pin(execute::execute(&mut plan.changes, &target)).await {
+    if plan.refusal.is_some() {
+        return Ok(plan);
+    }
+    let progress = execute::execute(&mut plan.changes, options.dry_run, &target).await?;
+    if let Some(forecast) = progress.forecast {
+        Box::pin(warn_about_forecast(&plan.changes, forecast, context)).await;
+    } else if progress.outages == 0 {
         Box::pin(warn_about_effects(&plan.changes, &target)).await;
     }
     Ok(plan)
@@ -203,7 +205,7 @@ async fn make_plan(mut files: Files, target: &Target<'_>, plan: &mut Plan) -> Re
             }
         }
     }
-    plan.changes.sort_by_key(Change::rank);
+    plan.sort();
     pending::mark(&mut plan.changes, &requests);
     pending::warn_about_obstacles(&plan.changes, target.context).await;
     Ok(())
@@ -250,6 +252,20 @@ fn stored_entries(changes: &[Change]) -> Vec<EntryDocument> {
         !one.is_deletion() && matches!(one.status, Status::Planned | Status::Applied)
     });
     stored.filter_map(Change::entry).cloned().collect()
+}
+
+async fn warn_about_forecast(changes: &[Change], forecast: DryRun, context: &Context) {
+    let federations = |verb| {
+        let is_wanted = |one: &&Change| (one.kind, one.verb) == (Kind::Federations, verb);
+        Vec::from_iter(changes.iter().filter(is_wanted).map(|one| one.name.clone()))
+    };
+    forecast.print_warnings();
+    let outlook = Outlook {
+        added_federations: federations(Verb::Create),
+        removed_federations: federations(Verb::Delete),
+        agents: forecast.agents,
+    };
+    print_warnings_with(&stored_entries(changes), &outlook, context).await;
 }
 
 async fn warn_about_effects(changes: &[Change], target: &Target<'_>) {

@@ -1,11 +1,12 @@
-//! Sends the changes of a plan, and records the outcome of each.
+//! Executes a plan step by step, and records the outcome of each change.
 //!
-//! A rejected or pending change blocks only the changes that depend on it.
+//! A rejected or pending change blocks only the changes that depend on it. A dry run takes each outcome from a server's
+//! verdict instead of sending the request, and accepted changes stay `Planned`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_client::approvals::{pending_request, send_with_approval};
-use mintmark_client::connect::send_request;
+use mintmark_client::connect::{send_request, with_deadline};
 use mintmark_client::failure::{Exit, Failure, invalid_response_error};
 use mintmark_client::notice::print_note;
 use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
@@ -20,14 +21,15 @@ use mintmark_proto::mintmark::secrets::v1::secrets_client::SecretsClient;
 use mintmark_proto::mintmark::secrets::v1::{AllowEntryRequest, WithdrawEntryRequest};
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types::{self, FederationRelationship};
+use prost::Message as _;
 
-use super::entries;
 use super::plan::{Action, Change, Kind, Status, Target};
-use super::triage::{Verdict, encode, triage};
+use super::{entries, verdicts};
 use crate::command::cluster::post_quantum::check_requirement_stored;
 use crate::command::cluster::settings::warn_if_ignored;
 use crate::command::entry::changes::differences;
 use crate::command::entry::document::EntryDocument;
+use crate::command::entry::dry_run::{Approval, DryRun};
 use crate::command::entry::requests;
 use crate::command::federation::accept;
 use crate::command::policy;
@@ -38,12 +40,18 @@ const OUTAGES_MAX: usize = 3;
 const REQUESTS_MAX: usize = 8;
 /// Maximum size of the entries in one request. Servers add IDs, and accept 32 KiB.
 const REQUEST_BYTES_MAX: usize = 12 * 1024;
+/// Maximum number of entries that a real run checks within one deadline.
+const CHECKED_MAX: usize = 2_000;
 
 #[derive(Default)]
 pub struct Progress {
+    dry_run: bool,
+    /// The response behind the verdicts of a dry run, while they are current.
+    pub forecast: Option<DryRun>,
     /// The keys of the changes that were not applied.
     missing: BTreeSet<(Kind, String)>,
-    outages: usize,
+    /// The number of consecutive requests that found the cluster unavailable.
+    pub outages: usize,
     /// The IDs of stored entries, by key.
     entry_ids: BTreeMap<String, String>,
     /// The entries that this run updates or deletes.
@@ -52,60 +60,93 @@ pub struct Progress {
     defers: bool,
 }
 
-/// Returns true if two changes can be sent in one request.
-pub fn is_batch(a: &Change, b: &Change) -> bool {
+/// Returns true if two changes of a step can be sent in one request.
+fn is_batch(a: &Change, b: &Change) -> bool {
     match (&a.action, &b.action) {
         (Action::CreateEntry(_, a), Action::CreateEntry(_, b)) => a == b,
-        (Action::UpdateEntry(..), Action::UpdateEntry(..))
-        | (Action::DeleteEntry(_), Action::DeleteEntry(_)) => a.rank() == b.rank(),
-        _ => false,
+        _ => a.kind == Kind::Entries,
     }
 }
 
-/// Returns false if the cluster has become unavailable.
-pub async fn execute(changes: &mut [Change], target: &Target<'_>) -> bool {
+/// Executes sorted changes. Only a dry run can fail as a whole.
+pub async fn execute(
+    changes: &mut [Change],
+    dry_run: bool,
+    target: &Target<'_>,
+) -> Result<Progress, Failure> {
     // A command that waits for approvals does so in a second pass, after everything else.
     let mut progress = Progress {
-        defers: !target.context.args.approval.no_wait,
+        dry_run,
+        defers: !dry_run && !target.context.args.approval.no_wait,
         ..Progress::default()
     };
     let edited = changes
         .iter()
         .filter(|one| matches!(one.action, Action::UpdateEntry(..) | Action::DeleteEntry(_)));
     progress.edited_ids.extend(edited.map(|one| one.id.clone()));
+    let steps = BTreeSet::from_iter(changes.iter().map(|one| (one.step, one.is_deletion())));
     loop {
         progress.missing.clear();
-        progress.record(changes, |status| {
-            matches!(status, Status::Failed(_) | Status::Pending(_))
-        });
         let mut is_deleting = false;
-        for batch in changes.chunk_by_mut(is_batch) {
+        for &(step, deletes) in &steps {
             // Revocations are attempted even if the cluster cannot accept other changes.
-            let deletes = batch.iter().any(Change::is_deletion);
             if deletes && !is_deleting {
                 progress.outages = 0;
             }
             is_deleting = deletes;
-            Box::pin(progress.send_batch(batch, target)).await;
-            progress.record(batch, |status| *status != Status::Applied);
+            Box::pin(progress.run_step(step, changes, target)).await?;
         }
         if !std::mem::take(&mut progress.defers) {
-            return progress.outages == 0;
+            return Ok(progress);
         }
     }
 }
 
 impl Progress {
-    pub fn record(&mut self, changes: &[Change], is_missing: fn(&Status) -> bool) {
-        let missing = changes.iter().filter(|one| is_missing(&one.status));
-        self.missing
-            .extend(missing.map(|one| (one.kind, one.key.clone())));
+    async fn run_step(
+        &mut self,
+        step: usize,
+        changes: &mut [Change],
+        target: &Target<'_>,
+    ) -> Result<(), Failure> {
+        for change in changes.iter_mut().filter(|one| one.step == step) {
+            self.admit(change);
+        }
+        let mut ready = Vec::from_iter(changes.iter_mut());
+        ready.retain(|one| one.status == Status::Planned);
+        // A server keeps no copy of its state between requests, so a dry run checks all steps at once.
+        if self.dry_run && self.forecast.is_none() {
+            self.forecast = Some(verdicts::fetch(&mut ready, target).await?);
+        }
+        ready.retain(|one| one.step == step);
+        // A real run needs verdicts only to divide a batch. Without them, the server still judges the request.
+        let puts_entry = |one: &&mut Change| one.kind == Kind::Entries && !one.is_deletion();
+        if !self.dry_run && !target.is_local() && ready.iter().any(puts_entry) {
+            for part in ready.chunks_mut(CHECKED_MAX) {
+                let fetched = with_deadline(verdicts::fetch(part, target));
+                if !matches!(fetched.await, Some(Ok(_))) {
+                    break;
+                }
+            }
+        }
+        for mut group in self.split(ready, target) {
+            for batch in group.chunk_by_mut(|a, b| is_batch(a, b)) {
+                self.submit(batch, target).await;
+            }
+        }
+        for change in changes.iter().filter(|one| one.step == step) {
+            let would_apply = self.dry_run && change.status == Status::Planned;
+            if change.status != Status::Applied && !would_apply {
+                self.missing.insert((change.kind, change.key.clone()));
+            }
+        }
+        Ok(())
     }
 
-    /// Marks the change as skipped if it cannot be sent, and returns true if it can.
-    pub fn admit(&self, change: &mut Change) -> bool {
+    /// Marks the change as skipped if it cannot be sent.
+    fn admit(&mut self, change: &mut Change) {
         if !matches!(change.status, Status::Planned | Status::Skipped(_)) {
-            return false;
+            return;
         }
         change.status = match change.needs.iter().find(|one| self.missing.contains(one)) {
             _ if self.outages >= OUTAGES_MAX => {
@@ -116,7 +157,8 @@ impl Progress {
             }
             None => Status::Planned,
         };
-        change.status == Status::Planned
+        // The verdicts on later changes assumed that this one would be sent.
+        self.forecast.take_if(|_| change.status != Status::Planned);
     }
 
     /// Records the result of a request for all of its changes that have no outcome yet.
@@ -141,52 +183,50 @@ impl Progress {
         open.for_each(|one| one.status = first.status.clone());
     }
 
-    async fn send_batch(&mut self, batch: &mut [Change], target: &Target<'_>) {
-        let mut ready = Vec::from_iter(batch.iter_mut());
-        ready.retain_mut(|one| self.admit(one));
-        let sent = match ready.first_mut() {
+    async fn submit(&mut self, batch: &mut [&mut Change], target: &Target<'_>) {
+        // An outage may have begun since the start of the step.
+        batch.iter_mut().for_each(|one| self.admit(one));
+        let sent = match batch
+            .first_mut()
+            .filter(|one| one.status == Status::Planned)
+        {
             None => return,
-            Some(one) if one.kind != Kind::Entries => Box::pin(send(one, self, target)).await,
-            Some(one) if one.is_deletion() => delete_entries(&mut ready, target).await,
-            Some(_) => {
-                let verdicts = Box::pin(triage(&ready, &[], target)).await;
-                for mut group in self.split(ready, verdicts, target) {
-                    group.retain_mut(|one| self.admit(one));
-                    if !group.is_empty() {
-                        let sent = Box::pin(self.put_entries(&mut group, target)).await;
-                        self.conclude(&mut group, sent);
-                    }
-                }
-                return;
+            Some(_) if self.dry_run => {
+                return batch.iter_mut().for_each(|one| verdicts::predict(one));
             }
+            Some(one) if one.kind != Kind::Entries => Box::pin(send(one, self, target)).await,
+            Some(one) if one.is_deletion() => delete_entries(batch, target).await,
+            Some(_) => Box::pin(self.put_entries(batch, target)).await,
         };
-        self.conclude(&mut ready, sent);
+        self.conclude(batch, sent);
     }
 
-    /// Divides entries into requests. Those that a dry run refused are sent too, so that the denial is audited.
+    /// Separates the changes that would hold back a batch, which roles, the policy and approvals judge as a whole.
+    /// Refused changes are sent too, so that the denial is audited.
     fn split<'a>(
         &self,
         changes: Vec<&'a mut Change>,
-        verdicts: Vec<Verdict>,
         target: &Target<'_>,
     ) -> Vec<Vec<&'a mut Change>> {
-        let critical = verdicts
-            .iter()
-            .filter(|one| matches!(one, Verdict::NeedsApproval));
-        let share = match target.context.args.approval.no_wait {
-            true => critical.count().div_ceil(REQUESTS_MAX),
+        let critical = changes.iter().filter(|one| {
+            one.verdict.approval == Approval::Needed && one.verdict.refusal.is_none()
+        });
+        let share = if target.context.args.approval.no_wait {
+            critical.count().div_ceil(REQUESTS_MAX)
+        } else {
             // A command that waits could open only one request at a time.
-            false => usize::MAX,
+            usize::MAX
         };
         let (mut ordinary, mut shared, mut bytes, mut groups) =
             (Vec::new(), Vec::new(), 0, Vec::new());
-        for (change, verdict) in changes.into_iter().zip(verdicts) {
-            match verdict {
-                Verdict::Ordinary => ordinary.push(change),
-                _ if self.defers => {}
-                Verdict::Refused(_) => groups.push(vec![change]),
-                Verdict::NeedsApproval => {
-                    let size = encode(change).len();
+        for change in changes {
+            match (change.verdict.approval, change.verdict.refusal.is_some()) {
+                (Approval::NotNeeded, false) => ordinary.push(change),
+                (Approval::Needed | Approval::Unknown, _) if self.defers => {}
+                (Approval::Unknown, _) | (_, true) => groups.push(vec![change]),
+                (Approval::Needed, false) => {
+                    let wire = change.entry().and_then(|entry| entry.to_wire().ok());
+                    let size = wire.unwrap_or_default().encoded_len();
                     if shared.len() >= share || bytes + size > REQUEST_BYTES_MAX {
                         groups.push(std::mem::take(&mut shared));
                         bytes = 0;

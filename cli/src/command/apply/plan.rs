@@ -1,6 +1,6 @@
 //! The list of changes needed to reconcile a cluster with the files, and the rules shared by all object kinds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum;
 use mintmark_cli_common::context::Context;
@@ -19,9 +19,10 @@ use super::invalid;
 use super::ownership::{Claim, Ownership, Source};
 use crate::command::entry::changes::FieldChanges;
 use crate::command::entry::document::EntryDocument;
+use crate::command::entry::dry_run::Verdict;
 use crate::command::entry::safeguards;
 
-/// A section of the files, in the order of application. A new policy comes last, so that it cannot deny the rest.
+/// A section of the files. Objects refer only to earlier kinds. A new policy comes last, so that it cannot deny the rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -147,6 +148,9 @@ pub struct Change {
     pub key: String,
     /// Changes that must have been applied first, if the plan contains them.
     pub needs: Vec<(Kind, String)>,
+    /// Steps run in ascending order. The changes of a step have one kind and verb, and do not need each other.
+    pub step: usize,
+    pub verdict: Verdict,
     pub status: Status,
     /// The error behind `Status::Failed`. If a whole batch fails, only one of its changes has the error.
     pub failure: Option<Failure>,
@@ -177,6 +181,8 @@ impl Change {
             action,
             fingerprint: String::new(),
             needs: Vec::new(),
+            step: 0,
+            verdict: Verdict::default(),
             status: Status::Planned,
         }
     }
@@ -199,20 +205,15 @@ impl Change {
         }
     }
 
-    /// Returns the position of the change in a run.
+    /// Orders the changes whose `needs` are met.
     ///
-    /// Access to secrets is withdrawn first, so that an updated entry cannot carry it to other processes. Other
-    /// deletions come last and in reverse order, so that nothing is deleted before the objects that refer to it.
-    pub fn rank(&self) -> (u8, u8, u8) {
+    /// Withdrawing access to a secret never has to wait. Other deletions come last and in reverse order, so that
+    /// nothing is deleted before the objects that refer to it.
+    fn precedence(&self) -> (u8, u8, bool) {
         match (self.kind, self.verb) {
-            (Kind::Secrets, Verb::Delete) => (0, 0, 0),
-            (kind, Verb::Delete) => (2, u8::MAX - kind as u8, 0),
-            // An update that depends on its own kind must know the outcome of the others.
-            (kind, Verb::Update) if self.needs.iter().any(|one| one.0 == kind) => {
-                (1, kind as u8, 2)
-            }
-            (kind, Verb::Update) => (1, kind as u8, 1),
-            (kind, Verb::Create) => (1, kind as u8, 0),
+            (Kind::Secrets, Verb::Delete) => (0, 0, false),
+            (kind, Verb::Delete) => (2, u8::MAX - kind as u8, false),
+            (kind, verb) => (1, kind as u8, verb == Verb::Update),
         }
     }
 
@@ -347,6 +348,20 @@ impl Plan {
         let mut change = Change::new(kind, verb, name, Action::None);
         change.fail(failure);
         self.changes.push(change);
+    }
+
+    /// Sorts the changes topologically by their `needs`, and numbers the steps.
+    pub fn sort(&mut self) {
+        let (mut rest, mut step) = (std::mem::take(&mut self.changes), 0);
+        while !rest.is_empty() {
+            let keys = BTreeSet::from_iter(rest.iter().map(|one| (one.kind, one.key.clone())));
+            let is_blocked = |one: &Change| one.needs.iter().any(|need| keys.contains(need));
+            let position = |one: &Change| (is_blocked(one), one.precedence());
+            let first = rest.iter().map(position).min();
+            let ready = rest.extract_if(.., |one| Some(position(one)) == first);
+            self.changes.extend(ready.map(|one| Change { step, ..one }));
+            step += 1;
+        }
     }
 
     /// Prevents the whole run.

@@ -1,5 +1,7 @@
 //! Validates changes on the server without applying them.
 
+use std::collections::BTreeSet;
+
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::planned_change::at_stage;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
@@ -7,31 +9,44 @@ use mintmark_client::failure::{Failure, invalid_response_error};
 use mintmark_client::notice::print_note;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::other_change::{Change, Stage};
-use mintmark_proto::mintmark::cluster::v1::{CheckEntriesRequest, OtherChange};
-use prost::Message;
+use mintmark_proto::mintmark::cluster::v1::{CheckEntriesRequest, check_entries_response};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::document::EntryDocument;
 use super::parents::AgentsByParent;
-use super::requests::{self, DELETED_MAX, batches};
+use super::requests::{BATCH_BYTES, DELETED_MAX};
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum Approval {
+    #[default]
+    NotNeeded,
+    Needed,
+    Unknown,
+}
+
+/// What a real run would do with one change. A change that was not checked counts as accepted.
+#[derive(Debug, Default)]
+pub struct Verdict {
+    pub refusal: Option<Status>,
+    pub approval: Approval,
+}
 
 #[derive(Debug, Default)]
 pub struct DryRun {
-    /// The error, if any, that a real run would return for each created, updated and deleted entry, in that order.
-    pub refusals: Vec<Option<Failure>>,
-    /// The error, if any, that a real run would return for each change to an object other than an entry.
-    pub other_refusals: Vec<Option<Status>>,
+    /// For the created, updated and deleted entries, in that order. Empty if the server has no dry runs.
+    pub entries: Vec<Verdict>,
+    /// For the other changes, up to the first that could not be checked.
+    pub others: Vec<Verdict>,
     pub agents: AgentsByParent,
+    warnings: BTreeSet<&'static str>,
 }
 
-/// Validates changes without applying them. Each update is paired with its expected revision, or 0.
-pub async fn check(
-    created: &[EntryDocument],
-    updated: &[(EntryDocument, i64)],
-    deleted: &[String],
-    context: &Context,
-) -> Result<DryRun, Failure> {
-    check_all(created, updated, deleted, &[], context).await
+impl DryRun {
+    pub fn print_warnings(&self) {
+        for warning in &self.warnings {
+            print_note(&format!("warning: {warning}"));
+        }
+    }
 }
 
 /// Validates changes to objects other than entries, and returns the server's error, if any, for each change.
@@ -39,140 +54,100 @@ pub async fn check_others(
     changes: impl IntoIterator<Item = Change>,
     context: &Context,
 ) -> Result<Vec<Option<Status>>, Failure> {
-    let others = Vec::from_iter(changes.into_iter().map(|one| at_stage(Stage::First, one)));
-    let checked = Box::pin(check_all(&[], &[], &[], &others, context)).await?;
-    Ok(checked.other_refusals)
+    let request = CheckEntriesRequest {
+        others: Vec::from_iter(changes.into_iter().map(|one| at_stage(Stage::First, one))),
+        ..CheckEntriesRequest::default()
+    };
+    let channel = context.args.connect_server(&context.host).await?;
+    let checked = Box::pin(check(request, channel, context)).await?;
+    checked.print_warnings();
+    Ok(checked.others.into_iter().map(|one| one.refusal).collect())
 }
 
-/// Like [`check`], but also validates changes to other objects.
-pub async fn check_all(
-    created: &[EntryDocument],
-    updated: &[(EntryDocument, i64)],
-    deleted: &[String],
-    others: &[OtherChange],
+/// Validates any number of changes. `all.others` must be sorted by stage.
+pub async fn check(
+    mut all: CheckEntriesRequest,
+    channel: Channel,
     context: &Context,
 ) -> Result<DryRun, Failure> {
-    let creations = created
-        .iter()
-        .map(|entry| ("create", entry.spiffe_id.as_str()));
-    let updates = updated
-        .iter()
-        .map(|(entry, _)| ("update", entry.spiffe_id.as_str()));
-    let changes: Vec<_> = creations
-        .chain(updates)
-        .chain(deleted.iter().map(|id| ("delete", id.as_str())))
-        .collect();
-    let channel = context.args.connect_server(&context.host).await?;
     let mut client = ClusterClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let (mut results, mut agents) = (Vec::new(), AgentsByParent::new());
-    let (mut needs_approval, mut is_read_only) = (false, false);
-    let mut other_refusals = Vec::from_iter(others.iter().map(|_| None));
-    let mut requests = to_requests(created, updated, deleted)?;
-    requests.extend((requests.is_empty() && !others.is_empty()).then(Default::default));
-    // Later stages depend on the full set of entries, so they cannot be checked if the entries are split across
-    // requests.
-    let is_whole = requests.len() <= 1;
-    let is_sent = |one: &&OtherChange| is_whole || one.stage() == Stage::First;
-    let sent = Vec::from_iter(others.iter().filter(is_sent).cloned());
-    if sent.len() < others.len() {
-        print_note(
-            "warning: too many entries change for one dry run, so grants, secrets, the policy and deletions of issuers and federations were not checked",
-        );
-    }
-    let refusal = |code, message| (code != 0).then(|| Status::new(Code::from(code), message));
-    for mut request in requests {
-        request.others.clone_from(&sent);
-        let mut request = tonic::Request::new(request);
+    let (mut checked, count) = (DryRun::default(), entry_count(&all));
+    let mut has_more = count > 0 || !all.others.is_empty();
+    while has_more {
+        let mut request = tonic::Request::new(take_entries(&mut all));
+        has_more = entry_count(&all) > 0;
+        // Each request starts from the current state, but later stages depend on all entries.
+        if has_more && all.others.iter().any(|one| one.stage() != Stage::First) {
+            all.others.retain(|one| one.stage() == Stage::First);
+            checked.warnings.insert(
+                "too many entries change for one dry run, so grants, secrets, the policy and deletions of issuers and federations were not checked",
+            );
+        }
+        request.get_mut().others.clone_from(&all.others);
         if let Some(import) = &context.args.import {
             import.add_to(request.metadata_mut());
         }
         let response = match client.check_entries(request).await {
             Ok(response) => response.into_inner(),
             Err(status) if status.code() == Code::Unimplemented => {
-                print_note(
-                    "warning: this server is too old to support dry runs, so the real run may reject more entries",
+                checked.warnings.insert(
+                    "this server is too old to support dry runs, so the real run may reject more entries",
                 );
-                let refusals = changes.iter().map(|_| None).collect();
-                return Ok(DryRun {
-                    refusals,
-                    other_refusals,
-                    agents,
-                });
+                return Ok(checked);
             }
             Err(status) => return Err(Failure::from_status("check the changes", &status)),
         };
-        results.extend(response.results);
-        let slots = others
-            .iter()
-            .zip(&mut other_refusals)
-            .filter(|(one, _)| is_sent(one));
-        for ((_, slot), result) in slots.zip(response.other_results) {
-            *slot = refusal(result.code, result.message);
+        let verdict = |result: check_entries_response::Result| Verdict {
+            approval: match result.needs_approval {
+                Some(true) => Approval::Needed,
+                // Release 0.5 judges whole batches, so its objection may concern any of the entries.
+                None if result.code != 0 || response.needs_approval => Approval::Unknown,
+                _ => Approval::NotNeeded,
+            },
+            refusal: (result.code != 0).then(|| Status::new(result.code.into(), result.message)),
+        };
+        let entries = response.results.into_iter().map(verdict);
+        checked.entries.extend(entries);
+        checked.others = response.other_results.into_iter().map(verdict).collect();
+        let agents = response.parents.into_iter().map(|one| (one.id, one.agents));
+        checked.agents.extend(agents);
+        if response.needs_approval {
+            checked.warnings.insert("the changes need approval");
         }
-        agents.extend(response.parents.into_iter().map(|one| (one.id, one.agents)));
-        needs_approval |= response.needs_approval;
-        is_read_only |= response.is_read_only;
+        if response.is_read_only {
+            checked.warnings.insert(
+                "your roles are read-only, so roles, the policy and approvals were not checked",
+            );
+        }
     }
-    if results.len() != changes.len() {
+    if checked.entries.len() != count {
         return Err(invalid_response_error(
             "the server did not check every entry",
         ));
     }
-    warn_about_access(needs_approval, is_read_only);
-    let refusals = results
-        .into_iter()
-        .zip(changes)
-        .map(|(result, (verb, name))| {
-            let status = refusal(result.code, result.message)?;
-            Some(requests::refusal(verb, name, &status, None))
-        });
-    Ok(DryRun {
-        refusals: refusals.collect(),
-        other_refusals,
-        agents,
-    })
+    Ok(checked)
 }
 
-fn warn_about_access(needs_approval: bool, is_read_only: bool) {
-    if needs_approval {
-        print_note("warning: the changes need approval");
-    }
-    if is_read_only {
-        print_note(
-            "warning: your roles are read-only, so roles, the policy and approvals were not checked",
-        );
-    }
+fn entry_count(request: &CheckEntriesRequest) -> usize {
+    request.create.len() + request.update.len() + request.delete.len()
 }
 
-/// Packs the changes into as few requests as possible, because the server checks each request independently against its
-/// current state.
-fn to_requests(
-    created: &[EntryDocument],
-    updated: &[(EntryDocument, i64)],
-    deleted: &[String],
-) -> Result<Vec<CheckEntriesRequest>, Failure> {
-    let updates = updated
-        .iter()
-        .map(|(entry, revision)| entry.to_wire_at_revision(*revision));
-    let entries = created.iter().map(EntryDocument::to_wire).chain(updates);
-    let (mut all, mut creations_left) = (Vec::new(), created.len());
-    for batch in batches(entries.collect::<Result<_, _>>()?) {
-        let mut create: Vec<_> = batch.iter().map(Message::encode_to_vec).collect();
-        let update = create.split_off(creations_left.min(create.len()));
-        creations_left = creations_left.saturating_sub(create.len());
-        all.extend((!batch.is_empty()).then_some(CheckEntriesRequest {
-            create,
-            update,
-            ..CheckEntriesRequest::default()
-        }));
+/// Moves as many entries as fit into one request, in order.
+fn take_entries(all: &mut CheckEntriesRequest) -> CheckEntriesRequest {
+    let mut room = BATCH_BYTES;
+    let [create, update] = [&mut all.create, &mut all.update].map(|entries| {
+        Vec::from_iter(entries.extract_if(.., |one| {
+            let has_room = room > 0;
+            room = room.saturating_sub(one.len());
+            has_room
+        }))
+    });
+    let deletions = all.delete.len().min(if room > 0 { DELETED_MAX } else { 0 });
+    CheckEntriesRequest {
+        create,
+        update,
+        delete: all.delete.drain(..deletions).collect(),
+        others: Vec::new(),
+        separately: all.separately,
     }
-    let mut deletions = deleted.chunks(DELETED_MAX);
-    if let Some(last) = all.last_mut() {
-        last.delete = deletions.next().unwrap_or_default().to_vec();
-    }
-    all.extend(deletions.map(|ids| CheckEntriesRequest {
-        delete: ids.to_vec(),
-        ..CheckEntriesRequest::default()
-    }));
-    Ok(all)
 }

@@ -21,7 +21,7 @@ use super::document::EntryDocument;
 
 const PAGE_SIZE: i32 = 500;
 /// Maximum bytes of entries per request: half of the server's limit.
-const BATCH_BYTES: usize = 2 * 1024 * 1024;
+pub const BATCH_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum number of entries deleted per request.
 pub const DELETED_MAX: usize = 10_000;
 
@@ -50,7 +50,7 @@ async fn in_batches(
 }
 
 /// Splits entries into batches of at most [`BATCH_BYTES`]. A larger entry gets its own batch.
-pub fn batches(entries: Vec<types::Entry>) -> Vec<Vec<types::Entry>> {
+fn batches(entries: Vec<types::Entry>) -> Vec<Vec<types::Entry>> {
     let mut batches = vec![Vec::new()];
     let mut bytes = 0_usize;
     for entry in entries {

@@ -15,11 +15,13 @@ use mintmark_identity::federation::EndpointUrl;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{DurationText, longest_svid_ttl};
 use mintmark_proto::convert::federation::endpoint_from_spire;
+use mintmark_proto::mintmark::cluster::v1::CheckEntriesRequest;
 use mintmark_proto::mintmark::cluster::v1::other_change::Change;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::entry::list_entries_request::Filter;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
+use prost::Message as _;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -185,10 +187,16 @@ impl Importer<'_> {
             return Ok(());
         }
         if self.dry_run {
-            let checked = dry_run::check(&new, &[], &[], &self.limited).await?;
-            let mut refusals = checked.refusals.into_iter();
+            let mut request = CheckEntriesRequest::default();
             for entry in &new {
-                match refusals.next().flatten() {
+                request.create.push(entry.to_wire()?.encode_to_vec());
+            }
+            let checked = dry_run::check(request, self.channel.clone(), &self.limited).await?;
+            checked.print_warnings();
+            let mut verdicts = checked.entries.into_iter();
+            for entry in &new {
+                let status = verdicts.next().and_then(|one| one.refusal);
+                match status.map(|one| requests::refusal("create", &entry.spiffe_id, &one, None)) {
                     Some(refused) => requests::record_failure(failure, refused),
                     None => report.entries.push(entry.clone()),
                 }

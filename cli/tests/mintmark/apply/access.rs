@@ -228,6 +228,47 @@ fn critical_and_denied_entries_hold_back_nothing_else() {
 }
 
 #[test]
+fn a_dry_run_predicts_the_order_and_outcome_of_every_change() {
+    let cluster = Cluster::with_secret();
+    cluster.sign_in("admin");
+    // The two values of `kind` conflict for one entry, so its evaluation fails.
+    let policy = r#"policy: |
+  package mintmark
+  deny contains "no" if "unix:uid:0" in input.entry.selectors
+  kind := 1 if endswith(input.entry.spiffe_id, "/odd")
+  kind := 2 if endswith(input.entry.spiffe_id, "/odd")
+  deny contains "never" if kind == 3
+"#;
+    cluster.declare("a", &(entry("old", "") + &entry("kept", "")), policy);
+    cluster.run(0, PRUNE);
+    cluster.run(0, "governance approvals --require 1");
+    let entries = [
+        entry("kept", ", hint: edited"),
+        web(0, ""),
+        entry("ops", ", admin: true"),
+        entry("odd", ""),
+        entry("mintmark/operator/x", ""),
+        entry("new", ""),
+    ];
+    cluster.declare("a", &entries.concat(), READS);
+    let predicted = cluster.changes(1, &format!("{PRUNE} --context ci --dry-run"));
+    assert_eq!(cluster.count("request list"), 0);
+    let real = [
+        "failed create entry",
+        "pending create entry",
+        "failed create entry",
+        "failed create entry",
+        "applied create entry",
+        "applied update entry",
+        "skipped create secret-access",
+        "applied delete entry",
+    ];
+    assert_eq!(cluster.changes(1, &format!("{PRUNE} --context ci")), real);
+    let real = real.map(|one| one.replace("pending", "applied"));
+    assert_eq!(predicted, real.map(|one| one.replace("applied", "planned")));
+}
+
+#[test]
 fn entry_apply_revokes_before_it_waits_for_an_approval() {
     let cluster = Cluster::start();
     cluster.sign_in("admin");

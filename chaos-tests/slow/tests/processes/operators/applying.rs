@@ -1,10 +1,13 @@
 //! Files as the truth about entries: `entry apply`, `diff` and `export`.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
+use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::operator::{code, complaint, refused};
+use chaos_tests::real_processes::release::RELEASE_0_5;
 use chaos_tests::real_processes::wait;
 use serde_json::Value;
 
@@ -253,6 +256,26 @@ fn the_audit_log_shows_who_got_an_identity_by_an_entry() {
         assert!(
             listed.contains(&format!("/web  for {shown}  by")),
             "{listed}"
+        );
+    }
+}
+
+#[test]
+fn denied_and_critical_entries_hold_back_nothing_with_a_cli_or_server_of_release_0_5() {
+    let (old, new) = (RELEASE_0_5.binary(), mintmark_binary().as_path());
+    for (cli, server) in [(old, new), (new, old)] {
+        let dev = DevCluster::start_release(server, &["--trust-domain", "example.org"]);
+        let output = Command::new("/bin/sh")
+            .args(["-ec", include_str!("applying_remotely.sh")])
+            .env_remove("XDG_CONFIG_HOME")
+            .envs([("CLI", cli), ("HOME", dev.directory())])
+            .current_dir(dev.directory())
+            .output()
+            .unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            report.contains("10 applied, 1 pending, 1 failed"),
+            "{cli:?}: {output:?}"
         );
     }
 }
