@@ -32,6 +32,7 @@ use crate::{
     verify,
 };
 
+mod acknowledgements;
 pub mod convert;
 mod heartbeats;
 mod open_stream;

@@ -18,6 +18,7 @@ use tonic::{Status, Streaming, transport::Channel};
 
 use super::{
     StreamEnd, UpdateStream,
+    acknowledgements::AcknowledgementFilter,
     heartbeats::Heartbeats,
     progress::{ObservedChannel, Progress},
     to_wire,
@@ -57,7 +58,9 @@ pub struct OpenStream<'a> {
     heartbeats: Option<Heartbeats>,
     saved_cache_position: watch::Receiver<Option<SavedCachePosition>>,
     saved_bundle_sequence: watch::Receiver<u64>,
+    /// The last saved position that was acknowledged, or needed no acknowledgement.
     acknowledged: Option<SavedCachePosition>,
+    acknowledgement_filter: AcknowledgementFilter,
     reported: SentReport,
 }
 
@@ -71,6 +74,13 @@ impl<'a> OpenStream<'a> {
         let give_up_at = Instant::now() + LINK_TIMEOUT - STAGGER;
         let begin = updates.begin_message();
         let resumed_from = begin.resume_from.as_ref().map(super::from_wire);
+        let tainted = updates
+            .cache
+            .current()
+            .tainted_authorities
+            .keys()
+            .cloned()
+            .collect();
         let (outgoing, later) = mpsc::channel(OUTGOING_QUEUE_LEN);
         let body = Some(agent_message::Body::Begin(begin));
         let messages =
@@ -108,6 +118,7 @@ impl<'a> OpenStream<'a> {
             saved_cache_position: updates.saved_cache_position.clone(),
             saved_bundle_sequence: updates.saved_bundle_sequence.clone(),
             acknowledged: None,
+            acknowledgement_filter: AcknowledgementFilter::new(resumed_from, tainted),
             reported: SentReport::default(),
         })
     }
@@ -137,7 +148,9 @@ impl<'a> OpenStream<'a> {
             tokio::select! {
                 biased;
                 Ok(permit) = outgoing.reserve(), if saved.is_some() => {
-                    permit.send(pb::AgentMessage { body: saved.map(|saved| self.acknowledge(saved)) });
+                    if let Some(body) = saved.and_then(|saved| self.acknowledge(saved)) {
+                        permit.send(pb::AgentMessage { body: Some(body) });
+                    }
                 }
                 message = next_message(&mut self.incoming) => {
                     let message = message.map_err(|status| self.ended(status))?;
@@ -189,6 +202,7 @@ impl<'a> OpenStream<'a> {
                 if let Some(node) = &update.node {
                     self.updates.wait_for_handover(node).await;
                 }
+                self.acknowledgement_filter.record_update(&update);
                 self.updates.apply(update, self.resumed_from.is_some())?;
             }
             Some(Body::Stale(stale)) => {
@@ -224,14 +238,17 @@ impl<'a> OpenStream<'a> {
         (Some(saved.position) <= self.updates.cache.current().position).then_some(saved)
     }
 
-    fn acknowledge(&mut self, saved: SavedCachePosition) -> agent_message::Body {
+    fn acknowledge(&mut self, saved: SavedCachePosition) -> Option<agent_message::Body> {
         self.acknowledged = Some(saved);
-        agent_message::Body::Acknowledge(agent_message::Acknowledge {
+        let message = agent_message::Acknowledge {
             position: Some(to_wire(saved.position)),
             bundle_sequence: saved.bundle_sequence,
             holds_nothing_tainted: saved.is_free_of_tainted_svids && !self.updates.is_own_tainted(),
             svid_count: u32::try_from(self.updates.cache.current().svids.len()).unwrap_or(u32::MAX),
-        })
+        };
+        self.acknowledgement_filter
+            .admit(message)
+            .then_some(agent_message::Body::Acknowledge(message))
     }
 }
 

@@ -257,6 +257,7 @@ async fn in_its_turn_an_agent_renews_its_workloads_in_one_call_and_then_itself()
     bed.world.gate.send_replace(false);
     let calls = || bed.world.issue_calls.load(Ordering::SeqCst);
     for (seconds, expected) in [(86_400, 0), (0, 1)] {
+        bed.world.with(|inner| inner.acknowledged.clear());
         let authority_id = old.clone();
         bed.world.push(pb::Update {
             taint_spreads: vec![pb::TaintSpread {
@@ -268,10 +269,17 @@ async fn in_its_turn_an_agent_renews_its_workloads_in_one_call_and_then_itself()
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert_eq!(calls(), expected);
     }
+    let acknowledgements = bed.world.with(|inner| inner.acknowledged.len());
+    assert_eq!(acknowledgements, 0, "the start of a turn needs none");
     bed.world.gate.send_replace(true);
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(agent.state().is_free_of_tainted_svids());
     assert_eq!(calls(), 2);
+    wait_world(&bed.world, |inner| !inner.acknowledged.is_empty()).await;
+    assert!(
+        bed.world
+            .with(|inner| inner.resumed_from.last().unwrap().is_some())
+    );
 }
 
 #[tokio::test(start_paused = true)]
