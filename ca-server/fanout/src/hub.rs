@@ -120,7 +120,7 @@ impl Hub {
             open.reports
                 .retain(|agent| state.agent_record(agent).is_some());
         }
-        if open.turns.has_waiting() && !self.streams.was_stale() && may_start_turns(state, now) {
+        if open.turns.is_wave_due() && !self.streams.was_stale() && may_start_turns(state, now) {
             for stream in open.turns.start(self.link_delay) {
                 open.wakes.push(stream, Urgency::Broadcast);
             }

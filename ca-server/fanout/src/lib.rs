@@ -121,7 +121,7 @@ impl StreamSubscription {
             true => turns.finish(self.id, &self.agent),
             false => turns.request(self.id, &self.agent, acknowledge.svid_count),
         }
-        if turns.has_waiting() {
+        if turns.is_wave_due() {
             self.push_streams.0.hub_waker.wake();
         }
     }

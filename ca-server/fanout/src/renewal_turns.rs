@@ -20,6 +20,8 @@ const DELAY_PER_WINDOW: Duration = Duration::from_millis(200);
 const WINDOWS_MAX: u32 = 4;
 /// A turn ends after this long, because its agent may have failed or moved to another server.
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+/// An older turn does not delay the next wave, so that slow agents cannot leave the rest of the window unused.
+const WAVE_WAIT_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 pub(super) struct RenewalTurns {
@@ -55,8 +57,15 @@ impl RenewalTurns {
             .is_some_and(|(_, since)| since.elapsed() < TURN_TIMEOUT)
     }
 
-    pub(super) fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
+    /// Returns true if agents are waiting, and enough of the last wave has finished. Agents that start together share
+    /// commits and thread wake-ups, which they would not if each took the place of one that has just finished.
+    pub(super) fn is_wave_due(&self) -> bool {
+        let now = Instant::now();
+        let recent = self
+            .running
+            .values()
+            .filter(|(_, since)| now.duration_since(*since) < WAVE_WAIT_MAX);
+        !self.waiting.is_empty() && recent.map(|(cost, _)| cost).sum::<u32>() <= WINDOW / 2
     }
 
     /// Starts as many turns as fit, and returns their streams. `link_delay` is how much longer a commit takes than on
@@ -126,6 +135,28 @@ mod tests {
         tokio::time::advance(TURN_TIMEOUT).await;
         turns.request(1, &agent(1), 2);
         assert_eq!(turns.start(LAN), (19..35).collect::<Vec<StreamId>>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn agents_that_finish_one_by_one_are_replaced_in_waves() {
+        let (mut turns, mut waves) = (fleet(2), Vec::new());
+        for number in 0..200 {
+            if turns.is_wave_due() {
+                waves.push(turns.start(LAN).len());
+            }
+            turns.finish(number, &agent(number));
+        }
+        assert_eq!(waves, [vec![16], vec![8; 23]].concat());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unresponsive_agents_delay_the_next_wave_only_briefly() {
+        let mut turns = fleet(2);
+        turns.start(LAN);
+        turns.finish(0, &agent(0));
+        assert!(!turns.is_wave_due());
+        tokio::time::advance(WAVE_WAIT_MAX).await;
+        assert!(turns.is_wave_due());
     }
 
     #[test]
