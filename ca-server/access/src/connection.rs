@@ -3,7 +3,7 @@
 //! - A caller that connects through the admin socket is treated as the local administrator.
 //! - Over TCP, the client certificate must chain to one of the cluster's own unrevoked authorities. Permissions are
 //!   always based on the current state, not on the state at the time of the handshake.
-//! - A chain is verified once per connection, and again whenever an authority is removed. A rejected chain is reverified
+//! - A chain is verified once per connection, and again if one of its authorities is removed. A rejected chain is reverified
 //!   at most once per second. Verification never runs while the state lock is held.
 
 use std::sync::Arc;
@@ -48,10 +48,12 @@ impl CachedIdentity {
     fn valid_svid(
         &self,
         trust: &ClusterAuthorities,
+        info: &ConnectionInfo,
         now: Timestamp,
     ) -> Option<Arc<VerifiedX509Svid>> {
         let (earlier, svid) = self.trust.as_ref().zip(self.svid.as_ref())?;
-        (trust.includes(earlier) && svid.chain_validity.contains(now)).then(|| Arc::clone(svid))
+        let is_trusted = trust.still_trusts(earlier, &info.peer_certificates, &svid.anchor_id);
+        (is_trusted && svid.chain_validity.contains(now)).then(|| Arc::clone(svid))
     }
 }
 
@@ -186,7 +188,7 @@ impl UnresolvedCaller {
         let known = info.cache.get::<CachedIdentity>();
         let verified = match known
             .as_ref()
-            .and_then(|known| known.valid_svid(trust, now))
+            .and_then(|known| known.valid_svid(trust, info, now))
         {
             Some(svid) => Ok(svid),
             None => trust
@@ -243,7 +245,9 @@ fn rights_of(svid: &VerifiedX509Svid, state: &State, now: Timestamp) -> CallerRi
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use mintmark_identity::bundle::Bundle;
+    use mintmark_identity::bundle::BundleCertificate;
+    use mintmark_proto::mintmark::state::v1::AuthorityKind;
+    use mintmark_runtime::serve::ConnectionCache;
     use mintmark_state::testing::TestCluster;
 
     use super::*;
@@ -287,28 +291,43 @@ mod tests {
     }
 
     #[test]
-    fn a_verified_chain_is_reused_until_it_expires_or_trust_is_removed() {
-        let bundle = TestCluster::with_authorities()
-            .state
-            .trust_bundle()
-            .unwrap();
-        let trust = |listed: &[&str]| {
-            ClusterAuthorities::new(Arc::clone(&bundle), listed.iter().map(|one| one.as_bytes()))
+    fn a_verified_chain_is_reused_until_it_expires_or_its_own_authority_is_removed() {
+        let cluster = TestCluster::with_authorities();
+        let roots = [0, 1].map(|key| cluster.authority("x", AuthorityKind::X509, key).certificate);
+        let (own, other) = (roots[0].as_slice(), roots[1].as_slice());
+        let (leaf, issuer) = (b"leaf".as_slice(), b"intermediate".as_slice());
+        let anchor = |der: &[u8]| BundleCertificate::parse(der).unwrap();
+        let trust = |anchors: &[&[u8]], listed: &[&[u8]]| {
+            let mut bundle = Arc::unwrap_or_clone(cluster.state.trust_bundle().unwrap());
+            bundle.x509 = anchors.iter().copied().map(anchor).collect();
+            ClusterAuthorities::new(Arc::new(bundle), listed.iter().copied())
         };
         let known = CachedIdentity {
-            trust: Some(Arc::new(trust(&["old"]))),
-            svid: Some(Arc::new(crate::tests::svid("spiffe://example.org/a"))),
+            trust: Some(Arc::new(trust(&[own, other], &[own, other, issuer]))),
+            svid: Some(Arc::new(VerifiedX509Svid {
+                anchor_id: anchor(own).id().to_owned(),
+                ..crate::tests::svid("spiffe://example.org/a")
+            })),
             refused: None,
         };
-        let no_anchors = Arc::new(Bundle::empty(bundle.trust_domain.clone()));
-        for (trust, second, is_reused) in [
-            (trust(&["old", "new"]), 30, true),
-            (trust(&["old"]), 61, false),
-            (trust(&["new"]), 30, false),
-            (trust(&["old"]).with_bundle(no_anchors), 30, false),
-        ] {
-            let reused = known.valid_svid(&trust, Timestamp::from_unix_secs(second));
-            assert_eq!(reused.is_some(), is_reused, "{trust:?}");
-        }
+        let is_reused = |chain: &[&[u8]], trust: &ClusterAuthorities, second| {
+            let info = ConnectionInfo {
+                peer: ConnectionPeer::Tcp("127.0.0.1:1".parse().unwrap()),
+                peer_certificates: chain.iter().map(|der| der.to_vec().into()).collect(),
+                tls_exporter: None,
+                cache: ConnectionCache::default(),
+            };
+            known
+                .valid_svid(trust, &info, Timestamp::from_unix_secs(second))
+                .is_some()
+        };
+        assert!(is_reused(&[leaf], &trust(&[own], &[own]), 30));
+        assert!(!is_reused(&[leaf], &trust(&[own], &[own]), 61));
+        assert!(!is_reused(&[leaf], &trust(&[other], &[own, other]), 30));
+        assert!(!is_reused(&[leaf], &trust(&[own, other], &[other]), 30));
+        let (chain, all) = ([leaf, issuer], [own, other, issuer]);
+        assert!(is_reused(&chain, &trust(&[own, other], &all), 30));
+        assert!(!is_reused(&chain, &trust(&[own, other], &[own, other]), 30));
+        assert!(!is_reused(&chain, &trust(&[other], &all), 30));
     }
 }

@@ -114,15 +114,33 @@ impl ClusterAuthorities {
         self.authorities == other.authorities && self.post_quantum == other.post_quantum
     }
 
-    /// Returns true if [`Self::verify`] accepts every client that `earlier` accepts. A taint makes no difference.
+    /// Returns true if a client's `chain`, which `earlier` verified up to the anchor `anchor_id`, relies on nothing that
+    /// has been removed since. A taint makes no difference. The caller must check the validity period.
     #[must_use]
-    pub fn includes(&self, earlier: &Self) -> bool {
-        let listed = self.authorities.as_ref().zip(earlier.authorities.as_ref());
-        listed.is_some_and(|(own, earlier)| own.is_superset(earlier))
-            && self.bundle.trust_domain == earlier.bundle.trust_domain
-            && earlier.bundle.x509.iter().all(|anchor| {
-                let mut own = self.bundle.x509.iter();
+    pub fn still_trusts(
+        &self,
+        earlier: &Self,
+        chain: &[CertificateDer<'_>],
+        anchor_id: &str,
+    ) -> bool {
+        let (Some(listed), Some(listed_earlier)) = (&self.authorities, &earlier.authorities) else {
+            return false;
+        };
+        let removed: Vec<_> = listed_earlier.difference(listed).collect();
+        let is_removed =
+            |der: &[u8]| !removed.is_empty() && removed.contains(&&certificate_hash(der));
+        // An upstream root can have several certificates that contribute to one path, so all of them must remain.
+        let anchors = earlier.bundle.all_x509_authorities();
+        let mut used = anchors
+            .filter(|anchor| chain.len() > 1 || anchor.id() == anchor_id)
+            .peekable();
+        self.bundle.trust_domain == earlier.bundle.trust_domain
+            && !chain.iter().skip(1).any(|der| is_removed(der.as_ref()))
+            && used.peek().is_some()
+            && used.all(|anchor| {
+                let mut own = self.bundle.all_x509_authorities();
                 own.any(|one| one.certificate == anchor.certificate)
+                    && !is_removed(&anchor.certificate)
             })
     }
 
@@ -245,9 +263,6 @@ mod tests {
         let foreign = ClusterAuthorities::new(Arc::clone(&bundle), [&b"four"[..]]);
         assert!(listing.shares_authority_with(&overlapping));
         assert!(!listing.shares_authority_with(&foreign));
-        let fewer = ClusterAuthorities::new(Arc::clone(&bundle), [&b"two"[..]]);
-        assert!(listing.includes(&fewer) && !fewer.includes(&listing));
-        assert!(!listing.includes(&overlapping) && !listing.includes(&silent));
     }
 
     #[test]
