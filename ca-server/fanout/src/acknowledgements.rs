@@ -245,7 +245,40 @@ fn first<V>(map: &mut BTreeMap<SpiffeId, V>, count: usize) -> BTreeMap<SpiffeId,
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
+    use mintmark_proto::mintmark::raft::v1::{AttestNode, RaiseFormat};
+    use mintmark_state::testing::{
+        TestCluster, server_actor, sha256_of_text, test_spiffe_id, unidentified_actor,
+    };
+
     use super::*;
+
+    #[test]
+    fn no_command_follows_the_reattestation_of_an_agent_that_presents_its_svid() {
+        const AGENT: &str = "/spire/agent/test/a";
+        let own_key = sha256_of_text(&format!("{AGENT} key"));
+        for (format, presented_key_sha256, commands) in [
+            (9, own_key.clone(), 0),
+            (9, sha256_of_text("another key"), 1),
+            (9, Vec::new(), 1),
+            (8, own_key, 1),
+        ] {
+            let mut cluster = TestCluster::with_authorities();
+            cluster.accept(
+                server_actor(1),
+                command::Body::RaiseFormat(RaiseFormat { format }),
+            );
+            let body = AttestNode {
+                presented_key_sha256,
+                ..cluster.attest(AGENT, &["node:a"], "next key")
+            };
+            cluster.accept(unidentified_actor(), command::Body::AttestNode(body));
+            let queue = AcknowledgementQueue::default();
+            queue.record_bundle_reported(&test_spiffe_id(AGENT), cluster.state.bundle_sequence());
+            let mut pending = queue.lock();
+            pending.retain(&cluster.state);
+            assert_eq!(pending.items().len(), commands, "format {format}");
+        }
+    }
 
     #[test]
     fn a_poll_that_may_have_been_recorded_is_not_told_twice() {

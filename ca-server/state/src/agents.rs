@@ -51,8 +51,8 @@ use crate::audit::changes::{Fields, diff};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::event::Event;
 use crate::core::format::{
-    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_MACHINE_BANS, FORMAT_PENDING_AGENTS,
-    FORMAT_RELEASE_0_3,
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_KEPT_ACKNOWLEDGEMENTS, FORMAT_MACHINE_BANS,
+    FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3,
 };
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -389,8 +389,7 @@ impl State {
             can_reattest: body.can_reattest,
             instance: body.instance.clone(),
             attested_at_ms: context.now.unix_millis(),
-            // The agent may have lost everything it previously served.
-            acknowledged_bundle_sequence: 0,
+            acknowledged_bundle_sequence: self.acknowledgement_after_attestation(&old, body),
             delivered_bundle_sequence: 0,
             node_replaced: false,
             ..old
@@ -421,6 +420,17 @@ impl State {
             node: Some(record),
             ..CommandResult::default()
         })
+    }
+
+    /// An attesting agent may have lost everything that it served, unless it still has the key that it stores with its bundle.
+    fn acknowledgement_after_attestation(&self, old: &AttestedNode, body: &AttestNode) -> u64 {
+        let presented = &body.presented_key_sha256;
+        let has_key = !presented.is_empty() && *presented == old.key_spki_sha256;
+        if has_key && old.streams && self.format_version() >= FORMAT_KEPT_ACKNOWLEDGEMENTS {
+            old.acknowledged_bundle_sequence
+        } else {
+            0
+        }
     }
 
     /// Validates a resume without modifying the state. Returns the agent and the key of which it proved possession.

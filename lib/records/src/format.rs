@@ -99,6 +99,8 @@ pub const FORMAT_ARCHIVE_RETENTION: u32 = 9;
 pub const FORMAT_LARGE_RESTORES: u32 = 9;
 /// First format in which the records of departed nodes expire.
 pub const FORMAT_AGENT_EXPIRY: u32 = 9;
+/// First format in which an agent that re-attests with its SVID keeps its bundle acknowledgement.
+pub const FORMAT_KEPT_ACKNOWLEDGEMENTS: u32 = 9;
 /// First format in which entries can have fixed JWT claims and an X.509 subject.
 pub const FORMAT_ENTRY_CLAIMS: u32 = 9;
 /// Agents and bans follow a Kubernetes node that registers again under its name.

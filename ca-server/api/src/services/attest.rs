@@ -243,7 +243,13 @@ impl AgentService {
     ) -> Result<SpiffeId, ApiError> {
         let method = evidence.method;
         let instance = evidence.instance.as_ref();
-        let presented_key = presented_key.filter(|_| is_binding_method(method));
+        let records_key = is_binding_method(method)
+            || self
+                .guard
+                .consensus
+                .read(mintmark_state::State::format_version)
+                >= mintmark_state::FORMAT_KEPT_ACKNOWLEDGEMENTS;
+        let presented_key = presented_key.filter(|_| records_key);
         let presented_key_sha256 = presented_key.map(Vec::from).unwrap_or_default();
         let keys = [csr_spki_sha256, &presented_key_sha256];
         let consensus = &self.guard.consensus;
