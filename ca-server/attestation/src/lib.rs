@@ -27,6 +27,7 @@ pub mod operator;
 pub mod program_token;
 pub mod registry;
 pub mod server_pod;
+mod shared_read;
 pub mod tpm;
 pub mod x509pop;
 
@@ -103,6 +104,9 @@ pub trait AttestingNode: Send {
     /// The SHA-256 of the public key that the agent requests an SVID for. Bind evidence to it with
     /// [`mintmark_proto::key_binding::bind`].
     fn key_sha256(&self) -> [u8; 32];
+
+    /// Marks the start or end of a wait for this server. A node that leaves meanwhile has not failed its attempt.
+    fn set_queued(&mut self, _is_queued: bool) {}
 
     /// Sends a challenge and waits for the response.
     ///

@@ -167,11 +167,11 @@ impl Attestors {
                     let attestor = K8sPsatAttestor::new(host, &settings.k8s_psat);
                     Box::new(attestor.with_connected(Arc::clone(&clusters)))
                 }
-                AttestorKind::X509Pop => Box::new(X509PopAttestor {
-                    settings: settings.x509pop.clone()?,
-                    host: host.clone(),
-                    cluster_authorities: Arc::clone(&cluster_authorities),
-                }),
+                AttestorKind::X509Pop => Box::new(X509PopAttestor::new(
+                    host.clone(),
+                    settings.x509pop.clone()?,
+                    Arc::clone(&cluster_authorities),
+                )),
                 AttestorKind::Tpm => Box::new(tpm::Attestor::new(host, settings.tpm.as_ref()?)),
                 AttestorKind::AwsIid => {
                     Box::new(aws_iid::Attestor::new(host, settings.aws_iid.as_ref()?))

@@ -22,6 +22,7 @@ use mintmark_tpm::{Challenge, Evidence, METHOD, Malformed};
 use rustls_pki_types::CertificateDer;
 use serde::Deserialize;
 
+use super::shared_read::SharedRead;
 use super::{
     AttestationError, AttestingNode, ConfigFaultReporter, NodeAttestor, NodeEvidence, Verified,
     selector,
@@ -87,6 +88,7 @@ impl Settings {
 pub struct Attestor {
     host: Host,
     settings: Settings,
+    ca_files: SharedRead<Result<Vec<CertificateDer<'static>>, String>>,
 }
 
 impl Attestor {
@@ -95,14 +97,20 @@ impl Attestor {
         Self {
             host: host.clone(),
             settings: settings.clone(),
+            ca_files: SharedRead::default(),
         }
     }
 
-    fn check_certificate(&self, evidence: &Evidence) -> Result<(), AttestationError> {
+    async fn check_certificate(
+        &self,
+        evidence: &Evidence,
+        node: &mut dyn AttestingNode,
+    ) -> Result<(), AttestationError> {
         if self.settings.ca_files.is_empty() {
             return Ok(());
         }
-        let authorities = self.settings.read_authorities(&*self.host.disk);
+        let read = || self.settings.read_authorities(&*self.host.disk);
+        let authorities = self.ca_files.get(node, read).await;
         let authorities = authorities.map_err(|error| {
             if request_log::may_log_server_state(&error) {
                 tracing::warn!(error, "TPM attestation is unavailable");
@@ -149,7 +157,7 @@ impl NodeAttestor for Attestor {
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
         let malformed = |error: Malformed| AttestationError::Malformed(error.0);
         let evidence = Evidence::parse(payload).map_err(malformed)?;
-        self.check_certificate(&evidence)?;
+        self.check_certificate(&evidence, node).await?;
         let secret = draw_bytes(&*self.host.entropy);
         let challenge =
             Challenge::new(&evidence, &secret, &*self.host.entropy).map_err(malformed)?;
@@ -266,7 +274,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_ca_file_without_certificates_is_an_error() {
-        let Attestor { host, settings } = attestor(&["/ca.pem"]);
+        let Attestor { host, settings, .. } = attestor(&["/ca.pem"]);
         for content in [&b""[..], b"<html>Not found</html>", b"\x30\x82\x05\xab"] {
             let file = &settings.ca_files[0];
             host.disk.write_atomic(file, content, 0o644).unwrap();

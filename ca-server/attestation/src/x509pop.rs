@@ -38,6 +38,7 @@ use self::settings::{
     COMMON_NAME_VARIABLE, ExchangeableSvids, FINGERPRINT_VARIABLE, SERIAL_NUMBER_VARIABLE,
     TrustedNodes, X509PopSettings,
 };
+use super::shared_read::SharedRead;
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified, selector};
 
 /// Maximum number of intermediates between the node's certificate and the CA.
@@ -51,6 +52,7 @@ pub struct X509PopAttestor {
     pub settings: X509PopSettings,
     pub host: Host,
     pub cluster_authorities: Arc<dyn ClusterAuthoritiesSource>,
+    ca_files: SharedRead<Option<Arc<NodeAuthorities>>>,
 }
 
 /// The CAs that are currently trusted for node certificates.
@@ -92,7 +94,7 @@ impl NodeAttestor for X509PopAttestor {
         let chain = read_payload(payload).map_err(|_| {
             AttestationError::Malformed("expected JSON with a list of certificates")
         })?;
-        let authorities = self.authorities()?;
+        let authorities = self.authorities(node).await?;
         let now = self.host.clock.now();
         let settings = &self.settings;
         let shown = settings.verify_chain(trust_domain, &chain, &authorities, now)?;
@@ -113,7 +115,24 @@ impl NodeAttestor for X509PopAttestor {
 }
 
 impl X509PopAttestor {
-    fn authorities(&self) -> Result<NodeAuthorities, AttestationError> {
+    #[must_use]
+    pub fn new(
+        host: Host,
+        settings: X509PopSettings,
+        cluster_authorities: Arc<dyn ClusterAuthoritiesSource>,
+    ) -> Self {
+        Self {
+            settings,
+            host,
+            cluster_authorities,
+            ca_files: SharedRead::default(),
+        }
+    }
+
+    async fn authorities(
+        &self,
+        node: &mut dyn AttestingNode,
+    ) -> Result<Arc<NodeAuthorities>, AttestationError> {
         if matches!(self.settings.trusted_nodes, TrustedNodes::Spiffe(_)) {
             let trust = self
                 .cluster_authorities
@@ -123,8 +142,18 @@ impl X509PopAttestor {
                         "the cluster is not initialized yet: try again".to_owned(),
                     )
                 })?;
-            return Ok(NodeAuthorities::Cluster(trust));
+            return Ok(Arc::new(NodeAuthorities::Cluster(trust)));
         }
+        let authorities = self.ca_files.get(node, || self.read_ca_files()).await;
+        authorities.ok_or_else(|| {
+            AttestationError::VerifierUnavailable(
+                "this server cannot read its ca_bundle_paths: see the server's log".to_owned(),
+            )
+        })
+    }
+
+    /// Logs the cause and returns `None` if a file is unusable.
+    fn read_ca_files(&self) -> Option<Arc<NodeAuthorities>> {
         let mut all = Vec::new();
         for file in self.settings.ca_files() {
             let read = self
@@ -150,14 +179,11 @@ impl X509PopAttestor {
                     if request_log::may_log_server_state(&file) {
                         tracing::warn!(file, error, "x509pop attestation is unavailable");
                     }
-                    return Err(AttestationError::VerifierUnavailable(
-                        "this server cannot read its ca_bundle_paths: see the server's log"
-                            .to_owned(),
-                    ));
+                    return None;
                 }
             }
         }
-        Ok(NodeAuthorities::External(all))
+        Some(Arc::new(NodeAuthorities::External(all)))
     }
 }
 

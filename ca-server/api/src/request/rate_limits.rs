@@ -37,28 +37,34 @@ impl RateLimiters {
 #[must_use = "dropping the attempt records a failure"]
 pub struct PendingAttempt<'a> {
     limiter: &'a RateLimiter,
-    key: Option<String>,
+    key: String,
+    is_excused: bool,
 }
 
 impl PendingAttempt<'_> {
     /// Completes the attempt without a penalty, because it succeeded or the caller did not cause the failure.
     pub fn excuse(mut self) {
-        self.key = None;
+        self.is_excused = true;
+    }
+
+    /// Sets whether the caller may abandon the attempt without a penalty.
+    pub const fn set_excused(&mut self, is_excused: bool) {
+        self.is_excused = is_excused;
     }
 
     /// Runs a step during which the caller may abandon the attempt without a penalty.
     pub async fn excused_during<T>(&mut self, step: impl Future<Output = T>) -> T {
-        let key = self.key.take();
+        self.is_excused = true;
         let output = step.await;
-        self.key = key;
+        self.is_excused = false;
         output
     }
 }
 
 impl Drop for PendingAttempt<'_> {
     fn drop(&mut self) {
-        if let Some(key) = &self.key {
-            self.limiter.charge(key);
+        if !self.is_excused {
+            self.limiter.charge(&self.key);
         }
     }
 }
@@ -111,8 +117,12 @@ impl RequestGuard {
         let slot = self.admission.admit_enrolment(caller).await?;
         // Attempts that were ahead in the queue may have failed meanwhile.
         self.limited(RequestLimit::Attempts, limiter.check(&key))?;
-        let key = Some(key);
-        Ok((slot, PendingAttempt { limiter, key }))
+        let attempt = PendingAttempt {
+            limiter,
+            key,
+            is_excused: false,
+        };
+        Ok((slot, attempt))
     }
 
     /// Counts an attestation with valid evidence, so that one node cannot fill the audit log.

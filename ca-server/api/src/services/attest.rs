@@ -297,6 +297,12 @@ impl AttestingNode for CountedNode<'_> {
         self.key_sha256
     }
 
+    fn set_queued(&mut self, is_queued: bool) {
+        if let Some(attempt) = &mut self.attempt {
+            attempt.set_excused(is_queued);
+        }
+    }
+
     async fn challenge(&mut self, challenge: Vec<u8>) -> Result<Vec<u8>, AttestationError> {
         let response = self.node.challenge(challenge);
         let Some(mut attempt) = self.attempt.take() else {

@@ -134,11 +134,7 @@ fn attestor(raw: &RawX509Pop, cluster_authorities: FixedClusterAuthorities) -> X
     let host = MemoryHost::new(Timestamp::from_unix_secs(NOW), 1).host();
     let folder = std::path::Path::new("/etc/pki");
     host.disk.create_dir_all(folder, MODE_DIRECTORY).unwrap();
-    X509PopAttestor {
-        settings: check(raw).unwrap(),
-        host,
-        cluster_authorities: Arc::new(cluster_authorities),
-    }
+    X509PopAttestor::new(host, check(raw).unwrap(), Arc::new(cluster_authorities))
 }
 
 /// Writes the file with the authorities.
