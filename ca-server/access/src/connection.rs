@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
-use mintmark_identity::svid::x509::{Usage, VerifiedX509Svid, X509SvidError};
+use mintmark_identity::svid::x509::{VerifiedX509Svid, X509SvidError};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::network::ConnectionPeer;
 
@@ -191,9 +191,7 @@ impl UnresolvedCaller {
             .and_then(|known| known.valid_svid(trust, info, now))
         {
             Some(svid) => Ok(svid),
-            None => trust
-                .verify(&info.peer_certificates, now, Usage::Client)
-                .map(Arc::new),
+            None => trust.verify_client(&info.peer_certificates, now),
         };
         match verified {
             Ok(svid) => {

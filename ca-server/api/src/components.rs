@@ -322,7 +322,7 @@ impl Components {
 
 /// The authorities that the cluster currently trusts.
 #[derive(Debug)]
-struct ReplicatedTrust(Consensus);
+pub struct ReplicatedTrust(pub Consensus);
 
 impl ClusterAuthoritiesSource for ReplicatedTrust {
     fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {

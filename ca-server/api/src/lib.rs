@@ -24,7 +24,7 @@ mod services;
 pub mod testing;
 
 pub use approval_gate::GuardedApprovals;
-pub use components::{Components, ServerResources, ServiceSettings};
+pub use components::{Components, ReplicatedTrust, ServerResources, ServiceSettings};
 pub use issuance::admission::Admission;
 pub use request::{RequestGuard, check_accepted};
 pub use services::agent::pruning::prune_terminated_agents;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use ca_server_api::ReplicatedTrust;
 use ca_server_api::metrics::Metrics;
 use mintmark_access::own_svid::OwnSvid;
 use mintmark_consensus::Consensus;
-use mintmark_identity::svid::x509::VerificationPolicy;
-use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, ClientAuth, server_config};
+use mintmark_identity::tls::{ClientAuth, PeerVerification, server_config};
 use mintmark_proto::size_limits::{
     CREDENTIAL_REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, STATEMENT_METHODS,
     STATEMENT_REQUEST_BYTES_MAX,
@@ -31,7 +31,6 @@ use mintmark_runtime::tls::ServerConfigSource;
 use tonic::service::Routes;
 
 use super::error::StartError;
-use super::own_svid_renewal::CurrentBundle;
 use crate::config::Config;
 use crate::config::limits::{CONNECTIONS, ListenerLimits};
 
@@ -302,7 +301,7 @@ fn connection_limits(configured: &ListenerLimits) -> ConnectionLimits {
 }
 
 /// Builds the API's TLS configuration. The server presents its own SVID. A client certificate is optional, but must
-/// verify if presented.
+/// verify if presented. A handshake grants no access: `request::caller` authenticates each request.
 ///
 /// # Errors
 /// Does not fail in practice.
@@ -311,11 +310,7 @@ pub fn api_tls(
     consensus: Consensus,
     own_svid: OwnSvid,
 ) -> Result<ServerConfigSource, StartError> {
-    let trust = BundleTrustPolicy {
-        bundles: Arc::new(CurrentBundle::new(consensus)),
-        policy: VerificationPolicy::default(),
-        authorizer: Authorizer::any(),
-    };
+    let trust = PeerVerification::ApiClients(Arc::new(ReplicatedTrust(consensus)));
     let clock = Arc::clone(&host.clock);
     let config = Arc::new(server_config(
         clock,

@@ -9,20 +9,17 @@ use std::time::Duration;
 use ca_server_api::metrics::Metrics;
 use mintmark_access::own_svid::OwnSvid;
 use mintmark_consensus::Consensus;
-use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_identity::rotation::renewal_time;
 use mintmark_identity::svid::x509::X509Svid;
-use mintmark_identity::tls::BundleSource;
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::issuance::SvidIssuer;
-use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use tokio_util::sync::CancellationToken;
 
@@ -32,43 +29,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff limits, kept short. Nothing can be issued until the next authority is active, and agents may stop trusting
 /// the previous one soon after.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), CHECK_INTERVAL);
-
-/// The trust domain's current bundle, used for TLS handshakes. A handshake grants no access, and authentication happens
-/// later in `request::caller`. This lets a caller with an SVID from a revoked authority connect and receive the reason
-/// for its rejection.
-#[derive(Debug)]
-pub struct CurrentBundle {
-    consensus: Consensus,
-    last: Mutex<(u64, Arc<BundleSet>)>,
-}
-
-impl CurrentBundle {
-    #[must_use]
-    pub fn new(consensus: Consensus) -> Self {
-        Self {
-            consensus,
-            last: Mutex::default(),
-        }
-    }
-}
-
-impl BundleSource for CurrentBundle {
-    fn bundles(&self) -> Arc<BundleSet> {
-        let mut last = self.last.lock();
-        let changed = self.consensus.read(|state| {
-            let sequence = state.bundle_sequence();
-            (sequence != last.0).then(|| (sequence, state.trust_bundle()))
-        });
-        if let Some((sequence, bundle)) = changed {
-            let mut set = BundleSet::new();
-            if let Some(bundle) = bundle {
-                set.insert(bundle);
-            }
-            *last = (sequence, Arc::new(set));
-        }
-        Arc::clone(&last.1)
-    }
-}
 
 /// Where the SVID is stored, and the DNS names it must include for clients that perform hostname verification.
 pub struct OwnSvidTarget {

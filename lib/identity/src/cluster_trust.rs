@@ -4,6 +4,8 @@
 //! for workloads, and with an upstream CA it contains only the root, which may also have issued intermediates to
 //! others. Certificate validation itself is in `svid::x509::verify`.
 
+mod handshake_results;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,6 +13,7 @@ use rustls_pki_types::CertificateDer;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
+use self::handshake_results::HandshakeResults;
 use crate::bundle::document::{
     BundleDocumentJson, DocumentError, SkippedKey, parse_object, to_json,
 };
@@ -41,6 +44,7 @@ pub struct ClusterAuthorities {
     /// `None` if the bundle's source did not list the authorities.
     authorities: Option<Arc<BTreeSet<CertificateHash>>>,
     post_quantum: bool,
+    handshakes: HandshakeResults,
 }
 
 #[derive(Serialize)]
@@ -61,6 +65,7 @@ impl ClusterAuthorities {
             bundle,
             authorities: Some(Arc::new(authorities)),
             post_quantum: false,
+            handshakes: HandshakeResults::new(),
         }
     }
 
@@ -74,6 +79,7 @@ impl ClusterAuthorities {
             bundle,
             authorities: None,
             post_quantum: false,
+            handshakes: HandshakeResults::new(),
         }
     }
 
@@ -105,6 +111,7 @@ impl ClusterAuthorities {
             bundle,
             authorities: self.authorities.clone(),
             post_quantum: self.post_quantum,
+            handshakes: HandshakeResults::new(),
         }
     }
 
@@ -183,6 +190,35 @@ impl ClusterAuthorities {
         verify_signed_by(authorities, chain, &bundles, now, usage, &policy)
     }
 
+    /// Verifies a client's chain during a TLS handshake, and keeps the result for [`Self::verify_client`].
+    ///
+    /// # Errors
+    /// As for [`Self::verify`].
+    pub fn verify_client_handshake(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: Timestamp,
+    ) -> Result<Arc<VerifiedX509Svid>, X509SvidError> {
+        let svid = Arc::new(self.verify(chain, now, Usage::Client)?);
+        self.handshakes.insert(chain, Arc::clone(&svid));
+        Ok(svid)
+    }
+
+    /// Verifies a client's chain, unless its handshake has verified it against these authorities and it is still valid.
+    ///
+    /// # Errors
+    /// As for [`Self::verify`].
+    pub fn verify_client(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: Timestamp,
+    ) -> Result<Arc<VerifiedX509Svid>, X509SvidError> {
+        match self.handshakes.take(chain) {
+            Some(svid) if svid.chain_validity.contains(now) => Ok(svid),
+            _ => self.verify(chain, now, Usage::Client).map(Arc::new),
+        }
+    }
+
     /// Verifies an SVID that this node will present to servers, tolerating a validity period that starts slightly in
     /// the future.
     ///
@@ -217,6 +253,7 @@ impl ClusterAuthorities {
             bundle,
             authorities,
             post_quantum: object.get(POST_QUANTUM_MEMBER).is_some(),
+            handshakes: HandshakeResults::new(),
         };
         Ok((trust, skipped))
     }

@@ -1,7 +1,7 @@
 //! Implements rustls's client and server certificate verifiers on top of `svid::x509`.
 //!
 //! The chain is verified first and the peer is authorized last. The handshake signature is checked against the same
-//! leaf, and no state is kept between handshakes.
+//! leaf, and no handshake relies on an earlier one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use rustls::{CertificateError, DistinguishedName, Error, OtherError, SignatureSc
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{
-    Authorizer, BundleTrustPolicy, ClientAuth, ClusterAuthoritiesPolicy, TrustDomainKeySource,
+    Authorizer, BundleTrustPolicy, ClientAuth, ClusterAuthoritiesPolicy, ClusterAuthoritiesSource,
+    TrustDomainKeySource,
 };
 use crate::bundle::BundleSet;
 use crate::clock::Timestamp;
@@ -46,6 +47,9 @@ pub enum PeerVerification {
     Bundles(BundleTrustPolicy),
     /// Verifies against the cluster's own authorities. Used between servers, agents and operator tools.
     Cluster(ClusterAuthoritiesPolicy),
+    /// Accepts every client that chains to the cluster's bundle, so that one with a revoked authority can be told why it
+    /// is rejected. The server must authenticate requests with `ClusterAuthorities::verify_client`.
+    ApiClients(Arc<dyn ClusterAuthoritiesSource>),
     /// Verifies against the trust-domain key. Used between the servers of a cluster.
     TrustDomainKey {
         /// The trust anchors for peer certificates.
@@ -76,6 +80,7 @@ impl PeerVerification {
                 };
                 (svid.spiffe_id, &peers.authorizer)
             }
+            Self::ApiClients(source) => return Ok(verify_api_client(&**source, chain, now)?),
             Self::TrustDomainKey {
                 trust_domain_key,
                 authorizer,
@@ -95,6 +100,23 @@ impl PeerVerification {
             Err(PeerRejected::Unauthorized(id))
         }
     }
+}
+
+fn verify_api_client(
+    source: &dyn ClusterAuthoritiesSource,
+    chain: &[CertificateDer<'_>],
+    now: Timestamp,
+) -> Result<(), X509SvidError> {
+    let bundles = match source.cluster_authorities() {
+        Some(trust) => match trust.verify_client_handshake(chain, now) {
+            Err(X509SvidError::ForeignAuthority { .. }) => {
+                BundleSet::from_iter([Arc::clone(trust.bundle())])
+            }
+            verified => return verified.map(drop),
+        },
+        None => BundleSet::new(),
+    };
+    verify_x509_svid(chain, &bundles, now, Usage::Client).map(drop)
 }
 
 #[derive(Debug)]

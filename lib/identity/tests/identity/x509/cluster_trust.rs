@@ -236,3 +236,22 @@ fn a_post_quantum_client_accepts_nothing_classical_and_other_clients_get_the_cla
         assert!(trust.verify(classical.chain(), NOW, Usage::Server).is_err());
     }
 }
+
+#[test]
+fn a_request_reuses_its_handshake_only_for_the_same_valid_chain_and_authorities() {
+    let world = World::new();
+    let ours = world.svid(&world.ours);
+    let certificates: Vec<&[u8]> = ours.iter().map(Vec::as_slice).collect();
+    let (trust, presented) = (world.trust(&ours[1]), chain(&certificates));
+    let verified = trust.verify_client_handshake(&presented, NOW).unwrap();
+    let revoked = trust.with_bundle(Arc::new(World::new().root.bundle()));
+    revoked.verify_client(&presented, NOW).unwrap_err();
+    trust.verify_client(&presented[..1], NOW).unwrap_err();
+    let reused = trust.verify_client(&presented, NOW).unwrap();
+    assert!(Arc::ptr_eq(&verified, &reused));
+
+    trust.verify_client_handshake(&presented, NOW).unwrap();
+    let expiry = verified.chain_validity.not_after;
+    let later = expiry.saturating_add(std::time::Duration::from_secs(1));
+    trust.verify_client(&presented, later).unwrap_err();
+}
