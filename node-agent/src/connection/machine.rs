@@ -14,7 +14,7 @@ pub use self::calls::CallKind;
 use self::{calls::Call, survey::Survey};
 use super::{
     failure::Failure,
-    timing::{LINK_TIMEOUT, RETRY, RETRY_FIRST, jittered},
+    timing::{BUSY_PATIENCE, BUSY_STEP, LINK_TIMEOUT, RETRY, RETRY_FIRST, jittered},
 };
 use crate::cache::state::AgentDenial;
 
@@ -147,6 +147,8 @@ struct Server<A> {
     may_be_balancer: bool,
     link: Option<Link>,
     failures: FailureHistory,
+    /// Extends the waits for a server that is slowly enrolling this agent, until it fails or the agent has a stream.
+    extra_patience: Duration,
     /// The last round-trip time, and when it was measured.
     round_trip: Option<(Duration, Time)>,
 }
@@ -276,6 +278,9 @@ impl<A: Clone + Eq> Machine<A> {
                 may_be_balancer: new.may_be_balancer,
                 link: known.as_ref().and_then(|known| known.link),
                 round_trip: known.as_ref().and_then(|known| known.round_trip),
+                extra_patience: known
+                    .as_ref()
+                    .map_or(Duration::ZERO, |known| known.extra_patience),
                 failures: known.map_or(FailureHistory::NONE, |known| known.failures),
             });
         }
@@ -315,6 +320,12 @@ impl<A: Clone + Eq> Machine<A> {
         {
             return;
         }
+        let server = &mut self.servers[index];
+        let was_slow = |link: Link| link.progress_at + BUSY_STEP < self.now;
+        // The kernel accepts connections even for a hung server, so that step proves nothing.
+        if !self.has_svid && phase != Phase::Handshaking && server.link.is_some_and(was_slow) {
+            server.extra_patience = BUSY_PATIENCE;
+        }
         self.set_phase(index, phase);
         // The server is running, so it is the best guess if the agent's SVID changes next.
         if phase != Phase::Handshaking && self.preferred.is_none() && !self.has_fresh_stream() {
@@ -344,6 +355,10 @@ impl<A: Clone + Eq> Machine<A> {
     }
 
     fn adopt_stream(&mut self, index: usize, link: LinkId, health: StreamHealth) {
+        // From now on, withdrawals depend on a prompt failover.
+        for server in &mut self.servers {
+            server.extra_patience = Duration::ZERO;
+        }
         let server = &mut self.servers[index];
         // The backoff remains, in case the stream ends again at once.
         (server.link, server.failures.last) = (None, None);
@@ -384,7 +399,8 @@ impl<A: Clone + Eq> Machine<A> {
         for index in 0..self.servers.len() {
             let Server { link, failures, .. } = self.servers[index];
             let Some(link) = link else { continue };
-            if !self.has_passed(link.progress_at.max(failures.retry_at) + LINK_TIMEOUT) {
+            let timeout = LINK_TIMEOUT + self.servers[index].extra_patience;
+            if !self.has_passed(link.progress_at.max(failures.retry_at) + timeout) {
                 continue;
             }
             if link.phase == Phase::Ready {

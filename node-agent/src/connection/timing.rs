@@ -24,6 +24,11 @@ pub const LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other servers have to contradict a denial. It allows for connecting at a round-trip time of 300 ms.
 pub const CONTRADICTION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// A server that completes a handshake or a statement only after this time is busy rather than distant.
+pub const BUSY_STEP: Duration = Duration::from_secs(1);
+/// How much longer an enrolling agent waits for a busy server. The guarantees allow this delay under overload.
+pub const BUSY_PATIENCE: Duration = Duration::from_secs(6);
+
 /// How long a call waits for one server before it also tries another. A commit across regions takes up to 1.5 s.
 pub const CALL_PATIENCE: Duration = Duration::from_secs(4);
 /// How long a call waits for its first connection, and then for a response. It outlasts an election.

@@ -228,7 +228,9 @@ impl<A: Clone + Eq> Machine<A> {
         });
         // All servers get the chance to contradict a denial.
         if !call.is_denied {
-            call.next_request_at = self.now + CALL_PATIENCE;
+            let server = self.server_of(link);
+            let extra = server.map_or(Time::ZERO, |index| self.servers[index].extra_patience);
+            call.next_request_at = self.now + CALL_PATIENCE + extra;
         }
         self.actions.push(Action::Send(id, link));
     }

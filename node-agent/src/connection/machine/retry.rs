@@ -119,6 +119,7 @@ impl<A: Clone + Eq> Machine<A> {
     /// Returns the number of consecutive failures.
     fn back_off(&mut self, index: usize, link: Link, failure: Failure) -> u32 {
         let jitter_seed = self.jitter_seed();
+        self.servers[index].extra_patience = Time::ZERO;
         let history = &mut self.servers[index].failures;
         let earliest = match failure {
             Failure::Overloaded(delay) => self.now + delay,

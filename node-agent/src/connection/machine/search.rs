@@ -136,7 +136,11 @@ impl<A: Clone + Eq> Machine<A> {
                 (Phase::FetchingStatement | Phase::OpeningStream, _) => 4,
             };
             head_start = (head_start * factor).min(CALL_PATIENCE);
-            latest = latest.max(Some(link.progress_at));
+            let extra = match link.phase {
+                Phase::Dialing => Time::ZERO,
+                _ => server.extra_patience,
+            };
+            latest = latest.max(Some(link.progress_at + extra));
         }
         latest.map_or(Time::ZERO, |latest| latest + head_start)
     }

@@ -3,7 +3,7 @@
 use mintmark_runtime::testing::sample_or_exhaustive;
 
 use self::fleet::{Fleet, HANDSHAKE_COST, Mode, Ms, REQUEST_COST};
-use super::{Action, CallKind, Event, LinkId, Machine, ServerAddress, Time};
+use super::{Action, CallId, CallKind, Event, LinkId, Machine, ServerAddress, StreamHealth, Time};
 
 mod fleet;
 
@@ -252,6 +252,64 @@ fn a_stream_can_be_reopened_before_its_first_message() {
     machine.step(Time::ZERO, Event::Identity { has_svid: true });
     for event in [Event::Connected(link), Event::Reopen(link)] {
         assert_eq!(machine.step(Time::ZERO, event), [Action::OpenStream(link)]);
+    }
+}
+
+/// Starts an enrolment at three servers, and delivers each event at its time. Returns the times at which the agent opened
+/// connections, and the number of its requests.
+fn enrol(events: Vec<(u64, Event<usize>)>) -> (Vec<u128>, usize) {
+    let mut machine = Machine::new(0, None);
+    let servers = (0..3).map(|address| ServerAddress {
+        address,
+        may_be_balancer: false,
+    });
+    let start = [
+        (0, Event::Servers(servers.collect())),
+        (0, Event::CallStarted(CallId(1), CallKind::OwnSvid)),
+        (0, Event::Accepted(LinkId(1))),
+        (500, Event::StatementRequested(LinkId(1))),
+    ];
+    let (mut connections, mut requests) = (Vec::new(), 0);
+    let mut record = |now: Time, actions: Vec<Action<usize>>| {
+        for action in actions {
+            match action {
+                Action::Connect { .. } => connections.push(now.as_millis()),
+                Action::Send(..) => requests += 1,
+                _ => {}
+            }
+        }
+    };
+    for (millis, event) in start.into_iter().chain(events) {
+        let now = Time::from_millis(millis);
+        while let Some(due) = machine.wake_at().filter(|due| *due < now) {
+            record(due, machine.step(due, Event::Timer));
+        }
+        record(now, machine.step(now, event));
+    }
+    (connections, requests)
+}
+
+#[test]
+fn an_enrolment_at_a_busy_server_takes_two_connections_and_one_attestation() {
+    let work = enrol(vec![
+        (2_000, Event::Connected(LinkId(1))),
+        (11_000, Event::CallEnded(CallId(1), Some(LinkId(1)))),
+        (11_000, Event::Identity { has_svid: true }),
+        (11_000, Event::Accepted(LinkId(2))),
+        (17_000, Event::Connected(LinkId(2))),
+        (24_000, Event::Stream(LinkId(2), StreamHealth::Fresh)),
+    ]);
+    assert_eq!(work, (vec![0, 11_000], 1));
+}
+
+#[test]
+fn an_enrolment_leaves_a_hung_server_six_seconds_later_only_if_it_was_busy() {
+    for (connected_at, leaves_at) in [(600, 4_600), (2_000, 12_000)] {
+        let (connections, _) = enrol(vec![
+            (connected_at, Event::Connected(LinkId(1))),
+            (13_000, Event::Timer),
+        ]);
+        assert_eq!(connections[..2], [0, leaves_at]);
     }
 }
 
