@@ -65,6 +65,13 @@ impl Journal {
                     record: record_name(content.len()),
                 });
             }
+            if content.iter().all(|byte| *byte == 0) {
+                return Err(StoreError::Damaged {
+                    file: JOURNAL_FILE,
+                    record: record_name(0),
+                    damage: RecordDamage::ChecksumMismatch,
+                });
+            }
             journal.checkpoint(database, false, |_| Ok(()))?;
         }
         Ok(journal)
@@ -187,13 +194,11 @@ impl Journal {
         Ok(content)
     }
 
-    /// Fills a new file with zeros, so that later syncs need not update the file system's metadata.
+    /// Fills the file, so that later syncs need not update the file system's metadata. The filler is not zero, because
+    /// a file that has lost its blocks reads as zeros.
     fn open_preallocated(&self) -> io::Result<Box<dyn StoreBackend>> {
         let file = self.disk.open_store(&self.path)?;
-        if StorageBackend::len(&file)? < FILE_LEN as u64 {
-            file.write(0, &vec![0; FILE_LEN])?;
-        }
-        // Also covers a file whose creator was killed before its sync.
+        file.write(0, &vec![u8::MAX; FILE_LEN])?;
         file.sync_data()?;
         // Reopening evicts the file from the page cache, where a small write would otherwise dirty a large folio.
         drop(file);

@@ -111,6 +111,16 @@ async fn the_journal_is_required_unless_the_log_was_closed() {
 }
 
 #[tokio::test]
+async fn a_zeroed_journal_is_not_taken_for_an_empty_one() {
+    let (disk, _log) = log_with(&entries(3)).await;
+    let disk = disk.after_power_cut(WriteSurvival::Nothing);
+    disk.write_atomic(Path::new(JOURNAL_PATH), &vec![0; 512 * 1024], MODE_SECRET)
+        .unwrap();
+    let error = open_error(&disk);
+    assert!(error.contains("log.journal is damaged"), "{error}");
+}
+
+#[tokio::test]
 async fn a_database_that_is_older_than_its_journal_is_rejected() {
     let (disk, mut log) = log_with(&entries(3)).await;
     let path = Path::new(LOG_PATH);
