@@ -354,7 +354,10 @@ impl Plan {
     pub fn sort(&mut self) {
         let (mut rest, mut step) = (std::mem::take(&mut self.changes), 0);
         while !rest.is_empty() {
-            let keys = BTreeSet::from_iter(rest.iter().map(|one| (one.kind, one.key.clone())));
+            // An entry needs its issuer and federations to exist, so it does not wait for their deletion.
+            let can_be_needed = |one: &&Change| !one.is_deletion() || one.kind == Kind::Secrets;
+            let needed = rest.iter().filter(can_be_needed);
+            let keys = BTreeSet::from_iter(needed.map(|one| (one.kind, one.key.clone())));
             let is_blocked = |one: &Change| one.needs.iter().any(|need| keys.contains(need));
             let position = |one: &Change| (is_blocked(one), one.precedence());
             let first = rest.iter().map(position).min();
@@ -421,4 +424,29 @@ impl Names {
 pub fn lockout(reason: String) -> Failure {
     let what = "applying the files would lock out an operator, so nothing was changed";
     Failure::new("MM-3835", Exit::Conflict, what).with_reason(reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Servers return verdicts in this order, so any other would give an entry the verdict of another.
+    #[test]
+    fn entries_are_created_then_updated_then_deleted_whatever_they_need() {
+        let verbs = [Verb::Create, Verb::Update, Verb::Delete];
+        for kind in [Kind::Issuers, Kind::Federations] {
+            for verb in verbs {
+                let mut plan = Plan::default();
+                let [mut create, update, delete] =
+                    verbs.map(|verb| Change::new(Kind::Entries, verb, "web", Action::None));
+                create.needs.push((kind, "partner".to_owned()));
+                let other = Change::new(kind, verb, "partner", Action::None);
+                plan.changes.extend([delete, update, create, other]);
+                plan.sort();
+                plan.changes.retain(|one| one.kind == Kind::Entries);
+                let order = Vec::from_iter(plan.changes.iter().map(|one| one.verb));
+                assert_eq!(order, verbs, "{verb:?} {kind:?}");
+            }
+        }
+    }
 }
