@@ -50,9 +50,8 @@ async fn release(server: &TestServer, tiles: u16) {
         u64::from(tiles) * 256,
         server.consensus.read(State::audit_size),
     );
-    // Hashes are recorded in the background.
-    sleep(Duration::from_secs(5)).await;
     let hashes = server.audit.hashes();
+    hashes.wait_for_size(tree_size).await;
     let proof = hashes.prove_consistency(size, tree_size).await.unwrap();
     let body = ReleaseAuditEvents {
         size,
