@@ -13,6 +13,7 @@ pub mod report;
 pub mod runner;
 pub mod scenario;
 pub mod settings;
+pub mod spire_schedule;
 pub mod summary;
 pub mod usage;
 pub mod verdict;

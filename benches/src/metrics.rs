@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// Values by metric name, summed over labels.
+/// Values by metric name, summed over labels, and also by `name{labels}`.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics(BTreeMap<String, f64>);
 
@@ -23,6 +23,9 @@ impl Metrics {
             let name = line.split(['{', ' ']).next().unwrap_or_default();
             if let Some(Ok(value)) = line.rsplit(' ').next().map(str::parse::<f64>) {
                 *values.entry(name.to_owned()).or_default() += value;
+                if let Some(end) = line.rfind('}') {
+                    values.insert(line[..=end].to_owned(), value);
+                }
             }
         }
         Self(values)
@@ -60,6 +63,7 @@ mod tests {
             "# HELP mintmark_b_total 7\nmintmark_a_total{kind=\"x y\"} 2\nmintmark_a_total{kind=\"z\"} 3\n",
         );
         assert_eq!(metrics.get("a_total"), Some(5.0));
+        assert_eq!(metrics.get("a_total{kind=\"z\"}"), Some(3.0));
         assert_eq!(metrics.get("b_total"), None);
     }
 }

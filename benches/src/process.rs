@@ -3,16 +3,21 @@
 use std::time::Duration;
 
 pub use chaos_tests::real_processes::daemon::open_descriptors;
+use nix::time::{clock_getcpuclockid, clock_gettime};
+use nix::unistd::Pid;
 
-/// CPU time of a process so far, all threads.
+/// CPU time of a process so far, in nanoseconds, including threads that have ended.
 pub fn cpu_time(pid: u32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
-    // The second field is the name in parentheses, which may hold anything.
-    let after = stat.rsplit_once(')').expect("a stat line").1;
-    let fields: Vec<&str> = after.split_whitespace().collect();
-    let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
-    // USER_HZ is 100 on every Linux that we support.
-    Duration::from_millis(ticks * 10)
+    let clock = clock_getcpuclockid(Pid::from_raw(pid.cast_signed()));
+    clock
+        .and_then(clock_gettime)
+        .expect("the process runs")
+        .into()
+}
+
+/// The resident memory that no file backs, in MiB.
+pub fn private_mib(pid: u32) -> f64 {
+    read_mib(&format!("/proc/{pid}/status"), "RssAnon:")
 }
 
 /// Resident memory of a process, in MiB; 0 if it has exited but is not reaped yet.

@@ -1,7 +1,7 @@
-//! Configuration of SPIRE's server: SQLite, no rate limits, and otherwise its defaults.
+//! Configuration of SPIRE: SQLite, no rate limits, and otherwise its defaults.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::TRUST_DOMAIN;
 use crate::node_ca::AGENT_PATH_TEMPLATE;
@@ -41,6 +41,37 @@ plugins {{
     plugin_data {{
       ca_bundle_path = "{node_ca}"
       agent_path_template = "{AGENT_PATH_TEMPLATE}"
+    }}
+  }}
+}}
+"#
+    )
+}
+
+pub fn agent_binary(server: &Path) -> PathBuf {
+    server.with_file_name("spire-agent")
+}
+
+/// The configuration of an agent whose directory contains its node certificate.
+pub fn agent_config(directory: &Path, server: SocketAddr) -> String {
+    let (directory, address, port) = (directory.display(), server.ip(), server.port());
+    format!(
+        r#"agent {{
+  trust_domain = "{TRUST_DOMAIN}"
+  server_address = "{address}"
+  server_port = {port}
+  insecure_bootstrap = true
+  data_dir = "{directory}/data"
+  socket_path = "{directory}/public/api.sock"
+  log_level = "ERROR"
+}}
+plugins {{
+  KeyManager "memory" {{ plugin_data {{}} }}
+  WorkloadAttestor "unix" {{ plugin_data {{}} }}
+  NodeAttestor "x509pop" {{
+    plugin_data {{
+      certificate_path = "{directory}/node.pem"
+      private_key_path = "{directory}/node.key"
     }}
   }}
 }}

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::fleet::report::Report;
+use benches::fleet::scenario::day::workload;
 use benches::fleet::settings::Settings;
 use benches::fleet::{plot, runner};
 use clap::Parser;
@@ -31,7 +32,7 @@ enum Command {
         /// Also write the results to this file
         #[arg(long, value_name = "FILE")]
         json: Option<PathBuf>,
-        /// Abort a scenario after this time. Scenarios that share a fleet count as one
+        /// Abort a scenario after this time. Scenarios that share a fleet count as one, and day adds its planned duration
         #[arg(long, default_value_t = 1800)]
         limit_seconds: u64,
         /// Log filter for the embedded agents, such as `node_agent=debug`
@@ -48,6 +49,12 @@ enum Command {
         /// Directory for the plots
         #[arg(long)]
         out: PathBuf,
+    },
+    /// Run as a pod of the day scenario
+    #[command(hide = true)]
+    Workload {
+        agent_directory: PathBuf,
+        spiffe_id: String,
     },
 }
 
@@ -88,6 +95,10 @@ fn main() -> Result<()> {
             );
             Ok(())
         }
+        Command::Workload {
+            agent_directory,
+            spiffe_id,
+        } => workload::run(&agent_directory, &spiffe_id),
         Command::Plot { results, out } => {
             let mut rows = Vec::new();
             for path in results {

@@ -72,9 +72,13 @@ admin_socket_path = "{dir}/private/admin.sock"
     )
 }
 
+pub fn workload_endpoint(directory: &Path) -> Result<Endpoint> {
+    Ok(format!("unix://{}/public/api.sock", directory.display()).parse()?)
+}
+
 /// Acts as a workload of the agent in `directory`, for as long as the view has a receiver.
 pub async fn follow_workload(directory: PathBuf, views: watch::Sender<AgentView>) -> Result<()> {
-    let endpoint: Endpoint = format!("unix://{}/public/api.sock", directory.display()).parse()?;
+    let endpoint = workload_endpoint(&directory)?;
     let started = Instant::now();
     while !views.is_closed() {
         // The agent may not listen yet, or may have no identity for the workload yet.

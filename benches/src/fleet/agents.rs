@@ -1,6 +1,8 @@
 //! A cluster with a growing fleet of agents: embedded ones or processes for Mintmark, and polling ones for SPIRE.
 
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -24,6 +26,7 @@ use crate::TRUST_DOMAIN;
 use crate::admin::{entry, join_token_agent_id};
 use crate::agent_session::Evidence;
 use crate::cluster::Cluster;
+use crate::metrics::Metrics;
 use crate::node_network::NodeNetwork;
 
 /// Entries that belong to each node alone. Agents hold their SVIDs even without a workload.
@@ -44,6 +47,8 @@ pub struct Fleet {
     /// Memory of the servers before the first agent.
     pub empty_resident_mib: f64,
     nodes_named: usize,
+    /// Where the agent processes serve their metrics.
+    probe_addresses: Vec<SocketAddr>,
 }
 
 impl Fleet {
@@ -57,6 +62,7 @@ impl Fleet {
             agents: Vec::new(),
             background: SharedLatencies::default(),
             nodes_named: 0,
+            probe_addresses: Vec::new(),
         }
     }
 
@@ -163,7 +169,10 @@ impl Fleet {
             let (views, view) = watch::channel(AgentView::default());
             let agent = if let (Some(pool), Some(pin)) = (&self.processes, pin) {
                 let servers = Vec::from_iter(servers.iter().map(Address::to_string));
-                let agent = pool.prepare(&servers, &pin, &evidence, views.clone())?;
+                let probes = probe_address()?;
+                self.probe_addresses.push(probes);
+                let config = format!("probes_address = \"{probes}\"\n");
+                let (_, agent) = pool.prepare(&servers, &pin, &evidence, &config, views.clone())?;
                 async move { record_failure(agent.await, &views) }.boxed()
             } else if let Some(pin) = pin {
                 let agent = EmbeddedAgent {
@@ -176,12 +185,13 @@ impl Fleet {
                 async move { record_failure(agent.run(&views).await, &views) }.boxed()
             } else {
                 let agent = PollingAgent {
-                    id: id.clone(),
                     network,
                     api: servers[0].to_string(),
                     bundles: bundles.clone(),
                     evidence,
                     polls: self.background.clone(),
+                    counts: Arc::default(),
+                    starts_aged: false,
                 };
                 async move { record_failure(agent.run(&views).await, &views) }.boxed()
             };
@@ -214,8 +224,28 @@ impl Fleet {
     /// Waits until the work that enrolments defer has ended, and returns the usage during that time.
     pub async fn warm_up(&self) -> Usage {
         let start = Sample::take(&self.cluster).await;
-        tokio::time::sleep(self.settings.warm_up(self.agents.len())).await;
+        if let Some(seconds) = self.settings.warm_up_seconds {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+        } else if !self.cluster.is_spire() {
+            // Agents spread their proofs over 180 ms for each agent in the fleet, up to three minutes.
+            let limit = Duration::from_millis(8_000 + 180 * self.agents.len().min(1_000) as u64);
+            if self.processes.is_some() {
+                let _ = tokio::time::timeout(limit, self.wait_for_proofs()).await;
+            } else {
+                tokio::time::sleep(limit).await;
+            }
+        }
         start.until_now(&self.cluster).await
+    }
+
+    /// Waits until each agent process has found its first SVID in the audit log. Polling the servers would add to their cost.
+    async fn wait_for_proofs(&self) {
+        let has_proof = |metrics: Metrics| metrics.get("agent_svids_in_log_total") >= Some(1.0);
+        for address in &self.probe_addresses {
+            while !Metrics::scrape(*address).await.is_ok_and(has_proof) {
+                tokio::time::sleep(Duration::from_millis(250)).await;
+            }
+        }
     }
 
     /// Waits until the servers have committed nothing for a while, but at most half a minute.
@@ -240,6 +270,13 @@ impl Fleet {
     }
 }
 
-fn record_failure(outcome: Result<()>, views: &watch::Sender<AgentView>) {
+/// A free port on a new loopback address. On a shared address, agents that have not started yet could get the same port.
+fn probe_address() -> Result<SocketAddr> {
+    static NEXT: AtomicU32 = AtomicU32::new(Ipv4Addr::new(127, 32, 0, 1).to_bits());
+    let address = Ipv4Addr::from(NEXT.fetch_add(1, Relaxed));
+    Ok(TcpListener::bind((address, 0))?.local_addr()?)
+}
+
+pub fn record_failure(outcome: Result<()>, views: &watch::Sender<AgentView>) {
     views.send_modify(|view| view.failure = outcome.err().map(|error| format!("{error:#}")));
 }

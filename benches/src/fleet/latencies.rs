@@ -69,6 +69,10 @@ impl SharedLatencies {
         self.0.lock().unwrap().record(outcome);
     }
 
+    pub fn errors(&self) -> BTreeMap<String, u64> {
+        self.0.lock().unwrap().errors.clone()
+    }
+
     /// Returns the outcomes since the last call.
     pub fn take(&self) -> Latencies {
         std::mem::take(&mut self.0.lock().unwrap())

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
@@ -73,30 +73,31 @@ impl ProcessPool {
         Ok(())
     }
 
-    /// Writes an agent's files. The returned future starts the agent, and acts as its workload.
+    /// Writes an agent's files. Returns their directory, and a future that starts the agent and acts as its workload.
     pub fn prepare(
         self: &Arc<Self>,
         servers: &[String],
         pin: &[u8],
         evidence: &Evidence,
+        extra_config: &str,
         views: watch::Sender<AgentView>,
-    ) -> Result<BoxFuture<'static, Result<()>>> {
+    ) -> Result<(PathBuf, BoxFuture<'static, Result<()>>)> {
         let directory = tempfile::tempdir_in(&self.directory)?.keep();
         let config = agent_config(&directory, servers, pin) + &install(evidence, &directory)?;
         // Otherwise every agent would hash the generator's executable.
         std::fs::write(
             directory.join("config.toml"),
-            config + "\nworkload.discover_path = false\n",
+            config + "\nworkload.discover_path = false\n" + extra_config,
         )?;
         // Tasks outlive the fleet, but the processes must end before the servers do.
-        let pool = Arc::downgrade(self);
+        let (pool, path) = (Arc::downgrade(self), directory.clone());
         let running = async move {
             pool.upgrade()
                 .context("the fleet has ended")?
                 .spawn(&directory)?;
             follow_workload(directory, views).await
         };
-        Ok(running.boxed())
+        Ok((path, running.boxed()))
     }
 
     fn command(&self) -> Command {
@@ -126,12 +127,18 @@ impl ProcessPool {
 
     /// Fails if an agent has exited, which invalidates the measurements.
     pub fn check_running(&self) -> Result<()> {
-        for child in self.children.lock().unwrap().iter_mut() {
-            if let Some(status) = child.try_wait()? {
-                anyhow::bail!("an agent has ended with {status}");
-            }
+        if let Some(status) = self.exit_statuses().first() {
+            anyhow::bail!("an agent has ended with {status}");
         }
         Ok(())
+    }
+
+    pub fn exit_statuses(&self) -> Vec<ExitStatus> {
+        let mut children = self.children.lock().unwrap();
+        children
+            .iter_mut()
+            .filter_map(|child| child.try_wait().ok().flatten())
+            .collect()
     }
 }
 
@@ -144,7 +151,7 @@ impl Drop for ProcessPool {
 }
 
 /// Stores the evidence, and returns the configuration keys for it.
-fn install(evidence: &Evidence, directory: &Path) -> Result<String> {
+pub fn install(evidence: &Evidence, directory: &Path) -> Result<String> {
     let node = match evidence {
         Evidence::JoinToken(token) => return Ok(format!("join_token = {token:?}")),
         Evidence::Certificate(node) => node,

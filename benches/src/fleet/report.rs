@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Result;
+use mintmark_identity::clock::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 
 use super::latencies::Latencies;
@@ -12,8 +13,9 @@ use super::summary::Summary;
 use super::usage::Usage;
 
 /// One measurement: named figures, and the errors that occurred during it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Row {
+    time: Option<String>,
     scenario: Scenario,
     figures: Vec<(String, f64)>,
     errors: BTreeMap<String, u64>,
@@ -22,10 +24,17 @@ pub struct Row {
 impl Row {
     pub fn new(scenario: Scenario) -> Self {
         Self {
+            time: None,
             scenario,
             figures: Vec::new(),
             errors: BTreeMap::new(),
         }
+    }
+
+    #[must_use]
+    pub fn timestamped(mut self) -> Self {
+        self.time = Some(SystemClock.now().to_string());
+        self
     }
 
     /// Adds a figure, unless it could not be measured.
@@ -130,6 +139,20 @@ impl Report {
         print!("\nMedians and ranges of {} rounds:\n\n{table}", self.round);
     }
 
+    /// Prints the median and range of consecutive measurements of the current target.
+    pub fn print_windows(&self, windows: &[Row]) {
+        let mut summary = Summary::default();
+        for row in windows {
+            summary.start_run(&self.target);
+            summary.add(&row.scenario.name(), &row.figures);
+        }
+        let table = summary.to_markdown(&[self.target.as_str()]);
+        println!(
+            "\nMedians and ranges of {} windows:\n\n{table}",
+            windows.len()
+        );
+    }
+
     pub fn add(&mut self, row: Row) {
         let scenario = row.scenario.name();
         self.summary.add(&scenario, &row.figures);
@@ -137,7 +160,14 @@ impl Report {
         let figures = figures.map(|(name, value)| format!("{name}={value}"));
         let errors = row.errors.iter();
         let errors = errors.map(|(cause, count)| format!("**{count} × {cause}**"));
-        let text = figures.chain(errors).collect::<Vec<_>>().join(", ");
+        let text = row
+            .time
+            .iter()
+            .cloned()
+            .chain(figures)
+            .chain(errors)
+            .collect::<Vec<_>>()
+            .join(", ");
         println!(
             "| {} | {scenario} | {} |",
             self.target,
@@ -147,6 +177,7 @@ impl Report {
         self.rows.push(json!({
             "target": self.target,
             "round": self.round,
+            "time": row.time,
             "scenario": scenario,
             "figures": figures,
             "errors": row.errors,

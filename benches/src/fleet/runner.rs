@@ -10,8 +10,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::agents::Fleet;
 use super::report::{Report, Row};
 use super::scenario::{
-    ban, compromise, console, counts, delay, growth, idle, large_agent, leader_failure, new_entry,
-    overload, reconnect, renewal, rotation, scale_out, shared_entries, soak, throughput, window,
+    agent_renewal, ban, compromise, console, counts, day, delay, growth, half_load, idle,
+    large_agent, leader_failure, new_entry, overload, reconnect, renewal, rotation, scale_out,
+    shared_entries, soak, throughput, window,
 };
 use super::settings::{Scenario, Settings};
 use crate::cluster::Cluster;
@@ -37,6 +38,9 @@ pub fn run(binary: &Path, settings: &Settings, limit: Duration, report: &mut Rep
             Scenario::Console => console::run(binary, settings, report).boxed_local(),
             Scenario::Counts => counts::run(binary, settings, report).boxed_local(),
             Scenario::Throughput => throughput::run(binary, settings, report).boxed_local(),
+            Scenario::HalfLoad => half_load::run(binary, settings, report).boxed_local(),
+            Scenario::AgentRenewal => agent_renewal::run(binary, settings, report).boxed_local(),
+            Scenario::Day => day::run(binary, settings, report).boxed_local(),
             Scenario::Delay => delay::run(binary, settings, report).boxed_local(),
             Scenario::Overload => overload::run(binary, settings, report).boxed_local(),
             Scenario::ScaleOut => scale_out::run(binary, settings, report).boxed_local(),
@@ -45,7 +49,8 @@ pub fn run(binary: &Path, settings: &Settings, limit: Duration, report: &mut Rep
             Scenario::Growth => growth::run(binary, settings, report).boxed_local(),
             _ => continue,
         };
-        let outcome = isolated(limit, running)?;
+        let planned = (scenario == Scenario::Day).then(|| day::duration(binary, settings));
+        let outcome = isolated(limit + planned.unwrap_or_default(), running)?;
         report.conclude(scenario, outcome);
     }
     Ok(())
@@ -89,6 +94,8 @@ async fn on_shared_fleet(binary: &Path, settings: &Settings, report: &mut Report
                 "warm_up_cpu_ms_per_agent",
                 warm_up.cpu_seconds() * 1e3 / more as f64,
             );
+            let total_ms = (usage.cpu_seconds() + warm_up.cpu_seconds()) * 1e3;
+            let row = row.with("total_cpu_ms_per_agent", total_ms / more as f64);
             let generator = process::resident_mib(std::process::id());
             report.add(row.with("generator_rss_mib", generator));
             ensure!(latencies.successes() > 0, "no agent has enrolled");

@@ -1,11 +1,14 @@
 //! One module for each scenario. Enrolment is part of [`super::agents::Fleet`], since all of them need it.
 
+pub mod agent_renewal;
 pub mod ban;
 pub mod compromise;
 pub mod console;
 pub mod counts;
+pub mod day;
 pub mod delay;
 pub mod growth;
+pub mod half_load;
 pub mod idle;
 pub mod large_agent;
 pub mod leader_failure;

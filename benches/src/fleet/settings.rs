@@ -35,6 +35,12 @@ pub enum Scenario {
     Delay,
     /// X.509-SVIDs per server CPU-second and per second, for each of --loads
     Throughput,
+    /// Median renewal latency on an idle server and at half of its peak throughput
+    HalfLoad,
+    /// Server CPU, handshakes and commits for an agent's own renewal
+    AgentRenewal,
+    /// Server and agent cost of nodes with 20 workloads each, in their steady state at default lifetimes; needs root
+    Day,
     /// Goodput at a multiple of the peak throughput
     Overload,
     /// CPU of each server for the same load with and without non-voting servers
@@ -62,7 +68,13 @@ impl Scenario {
     pub fn supports_spire(self) -> bool {
         matches!(
             self,
-            Self::Enrol | Self::Idle | Self::NewEntry | Self::SharedEntries | Self::Throughput
+            Self::Enrol
+                | Self::Idle
+                | Self::NewEntry
+                | Self::SharedEntries
+                | Self::Throughput
+                | Self::HalfLoad
+                | Self::Day
         )
     }
 
@@ -85,7 +97,7 @@ pub struct Settings {
     /// Scenarios to run
     #[arg(long, value_delimiter = ',', default_value = "enrol,idle,new-entry")]
     pub scenarios: Vec<Scenario>,
-    /// Sizes through which the fleet grows. compromise, shared-entries, console and soak use the first
+    /// Sizes through which the fleet grows. compromise, shared-entries, console, day and soak use the first
     #[arg(long, value_delimiter = ',', default_value = "100")]
     pub agents: Vec<usize>,
     /// Voting servers. delay and scale-out always have three, and SPIRE one
@@ -94,7 +106,7 @@ pub struct Settings {
     /// Run each agent as a process of the binary under test, instead of embedding this build's agent
     #[arg(long)]
     pub agent_processes: bool,
-    /// Wait between enrolment and the next measurement [default: 8 s, plus 0.18 s for each of the first 1,000 agents]
+    /// Wait between enrolment and the next measurement [default: until the deferred work has ended]
     #[arg(long)]
     pub warm_up_seconds: Option<u64>,
     /// Loads of throughput, as concurrent callers x SVIDs in each request
@@ -118,6 +130,21 @@ pub struct Settings {
     /// Enrol with join tokens that all have the same node name, instead of node certificates
     #[arg(long)]
     pub shared_name: bool,
+    /// Period over which the nodes of day start [default: one mean renewal period, or 180 for SPIRE]
+    #[arg(long)]
+    pub ramp_seconds: Option<u64>,
+    /// Consecutive measurements of day
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    pub day_windows: u32,
+    /// Duration of each measurement of day
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..))]
+    pub day_window_seconds: u64,
+    /// Time after which day replaces each pod
+    #[arg(long, default_value_t = 86_400, value_parser = clap::value_parser!(u64).range(1..))]
+    pub pod_lifetime_seconds: u64,
+    /// Agents of day whose own CPU and memory are measured, with a process for each workload
+    #[arg(long, default_value_t = 5)]
+    pub measured_agents: usize,
     /// TTL of the SVIDs in renewal
     #[arg(long, default_value_t = 30)]
     pub renewal_ttl_seconds: u16,
@@ -183,12 +210,6 @@ impl Settings {
             );
         }
         Ok(())
-    }
-
-    /// The default outlasts the inclusion proofs that new agents spread out. It is the same for all targets.
-    pub fn warm_up(&self, agents: usize) -> Duration {
-        let default = Duration::from_millis(8_000 + 180 * agents.min(1_000) as u64);
-        self.warm_up_seconds.map_or(default, Duration::from_secs)
     }
 
     pub fn has(&self, scenario: Scenario) -> bool {

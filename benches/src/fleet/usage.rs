@@ -13,7 +13,7 @@ pub const WORK_COUNTERS: [&str; 3] = [
     "log_syncs_total",
 ];
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct ServerSample {
     pid: u32,
     cpu: Duration,
@@ -23,7 +23,7 @@ struct ServerSample {
     metrics: Metrics,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Sample {
     at: Instant,
     generator_cpu: Duration,
@@ -67,6 +67,11 @@ impl Sample {
         self.servers.iter().map(|one| one.descriptors).sum()
     }
 
+    /// The sum of a metric over all servers, or `None` if one of them does not export it.
+    pub fn total(&self, suffix: &str) -> Option<f64> {
+        self.servers.iter().map(|one| one.metrics.get(suffix)).sum()
+    }
+
     fn term(&self) -> Option<f64> {
         let servers = self.servers.iter();
         let terms = servers.filter_map(|one| one.metrics.get("raft_term"));
@@ -81,6 +86,10 @@ pub struct Usage {
 }
 
 impl Usage {
+    pub fn between(start: Sample, end: Sample) -> Self {
+        Self { start, end }
+    }
+
     pub fn seconds(&self) -> f64 {
         (self.end.at - self.start.at).as_secs_f64()
     }
@@ -108,22 +117,34 @@ impl Usage {
 
     /// The increase of a counter over all servers, or `None` if one of them does not export it.
     pub fn increase(&self, suffix: &str) -> Option<f64> {
-        let increase = |server: &ServerSample| {
-            let before = self.earlier(server).and_then(|one| one.metrics.get(suffix));
-            Some(server.metrics.get(suffix)? - before.unwrap_or(0.0))
-        };
-        self.end.servers.iter().map(increase).sum()
+        self.end.total(suffix)?;
+        self.events(suffix)
     }
 
     /// Like [`Self::increase`], for a counter that a server exports only after its first event.
     pub fn events(&self, suffix: &str) -> Option<f64> {
-        let value = |server: &ServerSample| server.metrics.get(suffix).unwrap_or(0.0);
-        let increase = |server: &ServerSample| {
+        let value = |server: &ServerSample| -> Option<f64> {
             // A failed scrape must not count as zero.
             server.metrics.get("raft_term")?;
-            Some(value(server) - self.earlier(server).map_or(0.0, value))
+            Some(server.metrics.get(suffix).unwrap_or(0.0))
+        };
+        let increase = |server: &ServerSample| {
+            Some(value(server)? - self.earlier(server).map_or(Some(0.0), value)?)
         };
         self.end.servers.iter().map(increase).sum()
+    }
+
+    /// X.509-SVIDs of workloads and agents.
+    pub fn x509_svids(&self) -> Option<f64> {
+        self.events(r#"svids_issued_total{kind="x509"}"#)
+    }
+
+    pub fn workload_x509_svids(&self) -> Option<f64> {
+        self.events(r#"issued_svids_total{kind="x509",result="ok"}"#)
+    }
+
+    pub fn agent_svids(&self) -> Option<f64> {
+        Some(self.x509_svids()? - self.workload_x509_svids()?)
     }
 
     /// Bytes written to storage, as the mean over the servers.

@@ -13,7 +13,7 @@ use crate::fleet::settings::Scenario;
 use crate::fleet::usage::Sample;
 
 /// Agents renew after this fraction of the TTL on average.
-const RENEWAL_FRACTION: f64 = 0.44;
+pub const RENEWAL_FRACTION: f64 = 0.44;
 /// The entries are created in this many steps over one renewal period, so that renewals arrive evenly.
 const STEPS: usize = 100;
 

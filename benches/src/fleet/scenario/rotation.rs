@@ -20,7 +20,13 @@ const STATEMENT_SPREAD_PER_AGENT: Duration = Duration::from_millis(30);
 const STATEMENT_SPREAD_MAX: Duration = Duration::from_secs(60);
 
 pub async fn run(fleet: &Fleet, report: &mut Report) -> Result<()> {
-    let ids = start_renewals(fleet, RENEWING_AGENTS, RENEWAL_TTL_SECONDS).await?;
+    // Processes do not reveal the delay of ordinary renewals, which would then only add to the cost.
+    let renewing = if fleet.settings.agent_processes {
+        0
+    } else {
+        RENEWING_AGENTS
+    };
+    let ids = start_renewals(fleet, renewing, RENEWAL_TTL_SECONDS).await?;
     fleet.background.take();
     let start = Sample::take(&fleet.cluster).await;
     tokio::time::sleep(fleet.settings.span()).await;

@@ -21,12 +21,12 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     let empty = Sample::take(&cluster).await.resident_mib();
     report.add(Row::new(Scenario::Throughput).with("empty_server_rss_mib", empty));
     let agents = LoadAgent::attest_many(&cluster.endpoints(), IDENTITIES).await?;
-    measure_issuance(&agents, WARM_UP_CALLERS, 1, settings.span() / 2).await;
-    tokio::time::sleep(SETTLE_TIME).await;
+    warm_up(&agents, settings.span()).await;
+    settle(&cluster).await;
     for &(callers, batch) in &settings.loads {
         let start = Sample::take(&cluster).await;
         let load = measure_issuance(&agents, callers, batch, settings.span()).await;
-        tokio::time::sleep(SETTLE_TIME).await;
+        settle(&cluster).await;
         let usage = start.until_now(&cluster).await;
         let mut requests = Latencies::default();
         let failures = load.failures.into_iter().map(|status| Err(status.into()));
@@ -43,8 +43,25 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
             .with(
                 "svids_per_second",
                 load.issued as f64 / load.wall.as_secs_f64(),
+            )
+            .with(
+                "written_bytes_per_svid",
+                usage
+                    .written_bytes()
+                    .map(|bytes| bytes / load.issued as f64),
             );
         report.add(row.latencies("request", &requests));
     }
     Ok(())
+}
+
+pub async fn warm_up(agents: &[LoadAgent], span: Duration) {
+    measure_issuance(agents, WARM_UP_CALLERS, 1, span / 2).await;
+}
+
+/// Waits for the work that issuance defers. SPIRE has none, and must not be charged for idle time.
+pub async fn settle(cluster: &Cluster) {
+    if !cluster.is_spire() {
+        tokio::time::sleep(SETTLE_TIME).await;
+    }
 }

@@ -1,0 +1,110 @@
+//! The size and schedule of the fleet, and the rates that follow from them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mintmark_identity::validity::{DEFAULT_JWT_SVID_TTL, DEFAULT_X509_SVID_TTL};
+
+use crate::fleet::scenario::renewal::RENEWAL_FRACTION;
+use crate::fleet::settings::Settings;
+use crate::fleet::spire_schedule;
+use crate::spire;
+
+pub const PODS_PER_NODE: usize = 20;
+pub const JWT_PODS_PER_NODE: usize = 2;
+/// Mintmark's agent serves a JWT-SVID from its cache for this long.
+pub const JWT_PERIOD: Duration = Duration::from_secs(DEFAULT_JWT_SVID_TTL.as_secs() / 2);
+/// SPIRE's server closes connections at this age, so a shorter ramp would make agents reconnect in waves.
+const SPIRE_RAMP: Duration = Duration::from_secs(180);
+/// Its emulated agents start in their steady state, apart from their first SVIDs.
+const SPIRE_WARM_UP: Duration = Duration::from_secs(60);
+/// After the ramp, renewals need half their window (144 s) to reach their full rate, and the last node's first inclusion
+/// proof takes up to 185 s.
+const WARM_UP: Duration = Duration::from_secs(190);
+/// The multiples of this number are evenly spread modulo 1, in any range of factors.
+const GOLDEN_RATIO: f64 = 0.618_033_988_749_895;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Mix {
+    pub is_spire: bool,
+    pub nodes: usize,
+    /// Nodes whose agent is measured, and whose pods are processes.
+    pub measured_nodes: usize,
+    pub ramp: Duration,
+    pub warm_up: Duration,
+    pub pod_lifetime: Duration,
+    /// Mean times between renewals.
+    pub x509_period: Duration,
+    pub jwt_period: Duration,
+}
+
+impl Mix {
+    pub fn new(binary: &Path, settings: &Settings) -> Self {
+        let is_spire = spire::is_spire(binary);
+        let (x509_period, jwt_period, ramp, warm_up) = if is_spire {
+            let (x509, jwt) = (spire_schedule::X509, spire_schedule::JWT);
+            (x509.mean_period, jwt.mean_period, SPIRE_RAMP, SPIRE_WARM_UP)
+        } else {
+            let period = DEFAULT_X509_SVID_TTL.mul_f64(RENEWAL_FRACTION);
+            (period, JWT_PERIOD, period, WARM_UP)
+        };
+        let ramp = settings.ramp_seconds.map_or(ramp, Duration::from_secs);
+        let chosen_warm_up = settings.warm_up_seconds.map(Duration::from_secs);
+        Self {
+            is_spire,
+            nodes: settings.agents[0],
+            measured_nodes: settings.measured_agents.min(settings.agents[0]),
+            ramp,
+            warm_up: chosen_warm_up.unwrap_or(warm_up.min(ramp)),
+            pod_lifetime: Duration::from_secs(settings.pod_lifetime_seconds),
+            x509_period,
+            jwt_period,
+        }
+    }
+
+    /// Measured nodes are spread over the ramp, so that they have their share of renewals in the windows.
+    pub fn is_measured(&self, node: usize) -> bool {
+        (node * self.measured_nodes) % self.nodes < self.measured_nodes
+    }
+
+    pub fn node_start(&self, node: usize) -> Duration {
+        self.ramp.mul_f64(node as f64 / self.nodes as f64)
+    }
+
+    /// When a pod is first replaced, counted from the start of the ramp.
+    pub fn first_replacement(&self, pod: usize) -> Duration {
+        let phase = (pod as f64 * GOLDEN_RATIO).fract();
+        let mut due = self.pod_lifetime.mul_f64(phase);
+        while due <= self.node_start(pod / PODS_PER_NODE) {
+            due += self.pod_lifetime;
+        }
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn measured_nodes_and_pod_replacements_are_evenly_spread() {
+        let period = Duration::from_secs(1_584);
+        let mix = Mix {
+            is_spire: false,
+            nodes: 1_000,
+            measured_nodes: 3,
+            ramp: period,
+            warm_up: WARM_UP,
+            pod_lifetime: Duration::from_secs(86_400),
+            x509_period: period,
+            jwt_period: JWT_PERIOD,
+        };
+        let measured = Vec::from_iter((0..1_000).filter(|node| mix.is_measured(*node)));
+        assert_eq!(measured, [0, 334, 667]);
+        for window in 15..20 {
+            let pods =
+                (0..20_000).filter(|pod| mix.first_replacement(*pod).as_secs() / 120 == window);
+            assert!((25..=31).contains(&pods.count()), "window {window}");
+        }
+    }
+}
