@@ -334,7 +334,11 @@ macro_rules! tls13_signatures {
 /// With our own servers, X25519MLKEM768 is the only key exchange, because every release supports it.
 fn provider_for(trust: &PeerVerification) -> Arc<CryptoProvider> {
     let mut provider = crypto_provider();
-    if !matches!(trust, PeerVerification::Bundles(_)) {
+    let is_own_server = match trust {
+        PeerVerification::Cluster(_) | PeerVerification::TrustDomainKey { .. } => true,
+        PeerVerification::Bundles(_) | PeerVerification::ApiClients(_) => false,
+    };
+    if is_own_server {
         let groups = &mut Arc::make_mut(&mut provider).kx_groups;
         groups.retain(|group| group.name() == NamedGroup::X25519MLKEM768);
     }

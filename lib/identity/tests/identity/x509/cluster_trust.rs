@@ -11,8 +11,9 @@ use mintmark_identity::svid::x509::{
     CaCertificate, CaSubject, Usage, VerifiedX509Svid, X509Svid, X509SvidError,
 };
 use mintmark_identity::tls::{
-    Authorizer, ClusterAuthoritiesPolicy, SvidSource, crypto_provider, public_server_config,
-    server_certificate_resolver, tls_client_config,
+    Authorizer, ClientAuth, ClusterAuthoritiesPolicy, PeerVerification, SvidSource,
+    crypto_provider, public_server_config, server_certificate_resolver, server_config,
+    tls_client_config,
 };
 use mintmark_identity::validity::Validity;
 use rustls::crypto::aws_lc_rs::kx_group::X25519;
@@ -235,6 +236,22 @@ fn a_post_quantum_client_accepts_nothing_classical_and_other_clients_get_the_cla
         }
         assert!(trust.verify(classical.chain(), NOW, Usage::Server).is_err());
     }
+}
+
+#[test]
+fn the_api_offers_a_classical_key_exchange_to_third_party_clients() {
+    let (world, key) = (World::new(), p256());
+    let own = svid(&[&world.root.issue("/spire/server", &key)], &key);
+    let trust = ClusterAuthorities::trusting_whole_bundle(Arc::new(world.root.bundle()));
+    let config = server_config(
+        Arc::new(ManualClock::new(NOW)),
+        Arc::new(ServerSvids(own, None)),
+        PeerVerification::ApiClients(Arc::new(Arc::new(trust))),
+        ClientAuth::Optional,
+    )
+    .unwrap();
+    let groups = &config.crypto_provider().kx_groups;
+    assert!(groups.iter().any(|group| group.name() == X25519.name()));
 }
 
 #[test]
