@@ -247,7 +247,7 @@ mod tests {
 
     use mintmark_proto::mintmark::raft::v1::{AttestNode, RaiseFormat};
     use mintmark_state::testing::{
-        TestCluster, server_actor, sha256_of_text, test_spiffe_id, unidentified_actor,
+        TestCluster, acknowledge, server_actor, sha256_of_text, test_spiffe_id, unidentified_actor,
     };
 
     use super::*;
@@ -267,6 +267,9 @@ mod tests {
                 server_actor(1),
                 command::Body::RaiseFormat(RaiseFormat { format }),
             );
+            // Raising the format publishes a new bundle.
+            let sequence = cluster.state.bundle_sequence();
+            cluster.accept(server_actor(1), acknowledge(AGENT, sequence));
             let body = AttestNode {
                 presented_key_sha256,
                 ..cluster.attest(AGENT, &["node:a"], "next key")
