@@ -35,7 +35,7 @@ Exit codes:
   126, 127 a wrapped command cannot be executed, or is not found
 
 Add --help to any command for its flags and examples.
-Look up an error code with `mintmark help MM-1203`, and list the runbooks with `mintmark help pages`."
+Look up an error code with `mintmark help CODE`, and list the runbooks with `mintmark help pages`."
 )]
 pub struct Cli {
     /// Flags accepted by every command.

@@ -19,6 +19,7 @@ use mintmark_client::approval_args::ApprovalArgs;
 use mintmark_client::connect::ConnectArgs;
 use mintmark_client::failure::Failure;
 use mintmark_doctor::finding::{Finding, Severity, report_findings};
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 
 use self::explain_pod::ExplainPodArgs;
@@ -147,7 +148,7 @@ pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
         "check that the pod is running, and that you are allowed to use `kubectl exec` in its namespace".to_owned()
     };
     done.map(|()| 0).map_err(|failure| match failure.code() {
-        "MM-3021" => failure.with_next_step(next),
+        code::SOCKET_UNREACHABLE => failure.with_next_step(next),
         _ => failure,
     })
 }

@@ -33,19 +33,17 @@ use command::context::ContextCommand;
 use command::report::ReportCommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{Output, OutputFormat, print_error};
-use mintmark_client::error_index;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_styled_note;
 #[cfg(feature = "daemons")]
 use mintmark_daemon_commands as daemons;
+use mintmark_proto::code::{self, Code};
 use mintmark_runtime::disk::BLOCKING_THREADS_MAX;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::telemetry::flush_log;
 use mintmark_svid_files as svid_files;
 use tokio::runtime::Builder;
 
-/// Error code for an invalid command line.
-const WRONG_USAGE: &str = "MM-3004";
 #[cfg(feature = "daemons")]
 const AGENT_WORKER_THREADS_MAX: usize = 2;
 
@@ -131,7 +129,15 @@ fn requested_help_topic() -> Option<String> {
     match words.as_slice() {
         [help, topic] if help == "help" => {
             let topic = topic.to_str()?;
-            error_index::explain_code(topic).or_else(|| manual::find_page(topic))
+            match Code::parse(&topic.to_ascii_uppercase()).and_then(Code::definition) {
+                Some(row) => Some(format!(
+                    "{}: {}\nnext: {}",
+                    row.code,
+                    row.describe(),
+                    row.advice
+                )),
+                None => manual::find_page(topic),
+            }
         }
         _ => None,
     }
@@ -225,7 +231,7 @@ fn execute_on(
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .enable_all()
         .build()
-        .map_err(|e| Failure::new("MM-3000", Exit::Failure, "cannot start").with_cause(&e))
+        .map_err(|e| Failure::new(code::SETUP_FAILED, "cannot start").with_cause(&e))
         .and_then(|runtime| {
             let outcome = runtime.block_on(command);
             // Dropping the runtime would wait forever for a read from a hung network mount.
@@ -250,7 +256,7 @@ fn is_help(error: &clap::Error) -> bool {
 /// Formats clap's usage error with our error code.
 fn wrong_usage(error: &clap::Error) -> String {
     let text = error.render().ansi().to_string();
-    let code = format!("error[{WRONG_USAGE}]:");
+    let code = format!("error[{}]:", code::USAGE);
     text.replacen("error:", &code, 1).trim_end().to_owned()
 }
 
@@ -263,8 +269,7 @@ pub fn run_on(
     line: Vec<OsString>,
 ) -> Pin<Box<dyn Future<Output = Result<u8, Failure>>>> {
     Box::pin(async move {
-        let cli = parse(&line)
-            .map_err(|error| Failure::new(WRONG_USAGE, Exit::Usage, error.to_string()))?;
+        let cli = parse(&line).map_err(|error| Failure::new(code::USAGE, error.to_string()))?;
         run(cli, host).await
     })
 }

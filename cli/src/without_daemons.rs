@@ -6,7 +6,8 @@
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 
 #[derive(Debug, Args)]
 #[command(hide = true, disable_help_flag = true)]
@@ -19,7 +20,7 @@ impl DaemonCommand {
     /// Returns the error for the named command. The suggested next step is taken from the error index.
     pub fn refuse(&self, name: &str) -> Failure {
         let message = format!("this build has no daemons, so it cannot run `mintmark {name}`");
-        Failure::new("MM-3005", Exit::Usage, message)
+        Failure::new(code::CLIENT_ONLY_BUILD, message)
     }
 }
 
@@ -47,6 +48,7 @@ impl TopLevelCommand {
 #[cfg(test)]
 mod tests {
     use clap::FromArgMatches as _;
+    use mintmark_client::failure::Exit;
 
     use super::*;
 
@@ -63,7 +65,10 @@ mod tests {
             let matches = parser.try_get_matches_from(words).unwrap();
             let command = TopLevelCommand::from_arg_matches(&matches).unwrap();
             let failure = command.refuse();
-            assert_eq!((failure.code(), failure.exit()), ("MM-3005", Exit::Usage));
+            assert_eq!(
+                (failure.code(), failure.exit()),
+                (code::CLIENT_ONLY_BUILD, Exit::Usage)
+            );
             let name = matches.subcommand_name().unwrap();
             assert!(failure.message().contains(name), "{failure}");
             assert!(failure.next_step().unwrap().contains("Linux"), "{failure}");

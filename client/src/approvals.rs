@@ -5,14 +5,13 @@
 
 use std::time::Duration;
 
+use mintmark_proto::any::error_info;
 use mintmark_proto::code;
-use mintmark_proto::google::rpc;
 use mintmark_proto::header::IDEMPOTENCY_HEADER;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::approvals_client::ApprovalsClient;
-use prost::Message as _;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -30,12 +29,10 @@ pub const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURES_MAX: u32 = 60;
 /// Number of polls between checks for obstacles to approval. Each check requires the server to copy its state.
 const POLLS_PER_CHECK: u32 = 150;
-/// Error code for changes that wait for approval.
-pub const PENDING: &str = "MM-3833";
 
 /// Returns the ID of the pending approval request if the call failed because `no_wait` left the request open.
 pub fn pending_request(failure: &Failure) -> Option<&str> {
-    (failure.code() == PENDING).then(|| failure.reason())
+    (failure.code() == code::CHANGES_PENDING).then(|| failure.reason())
 }
 
 /// Sends a request, and waits for approval if required.
@@ -98,7 +95,7 @@ fn wait_before_retry<'a>(
                     .iter()
                     .for_each(warn_about_obstacle);
                 let what = format!("cannot {operation} until the request is approved");
-                Err(Failure::new(PENDING, Exit::Unhealthy, what).with_reason(id))
+                Err(Failure::new(code::CHANGES_PENDING, what).with_reason(id))
             }
             Some(id) if !is_retry => {
                 wait_for_approval(&id, context).await?;
@@ -111,14 +108,9 @@ fn wait_before_retry<'a>(
 
 /// Returns the ID of the approval request that blocks the call, if any.
 fn needed_approval(status: &Status) -> Option<String> {
-    let packed = rpc::Status::decode(status.details()).ok()?;
-    let code = code::APPROVAL_NEEDED.to_string();
-    let mut infos = packed.details.iter();
-    infos.find_map(|one| {
-        let info = rpc::ErrorInfo::decode(&*one.value).ok()?;
-        let is_it = one.type_url.ends_with("google.rpc.ErrorInfo") && info.reason == code;
-        info.metadata.get("request").filter(|_| is_it).cloned()
-    })
+    let mut info = error_info(status.details())?;
+    let is_needed = code::Code::parse(&info.reason) == Some(code::APPROVAL_NEEDED);
+    info.metadata.remove("request").filter(|_| is_needed)
 }
 
 /// Connects to the approvals service of the server selected by the flags.
@@ -224,7 +216,7 @@ pub fn wait_for_approval<'a>(
                     let next = format!(
                         "see `mintmark request show {id}`, and repeat the command only if it is not `done`"
                     );
-                    return Err(Failure::new("MM-3700", Exit::Unavailable, what)
+                    return Err(Failure::new(code::APPROVAL_UNKNOWN, what)
                         .with_reason(failure.reason())
                         .with_next_step(next));
                 }
@@ -259,6 +251,9 @@ fn invitation(request: &ActionRequest) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mintmark_proto::google::rpc;
+    use prost::Message as _;
+
     use super::*;
 
     #[test]
@@ -268,7 +263,7 @@ mod tests {
             let info = rpc::ErrorInfo {
                 reason: code.to_string(),
                 metadata: [("request".to_owned(), id.clone())].into(),
-                ..rpc::ErrorInfo::default()
+                domain: mintmark_proto::header::ERROR_DOMAIN.to_owned(),
             };
             let details = rpc::Status {
                 details: vec![mintmark_proto::any::to_any(&info)],

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::TypedValueParser as _;
+use mintmark_proto::code;
 use mintmark_proto::header::Import;
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::host::Host;
@@ -20,7 +21,7 @@ use crate::BoxFuture;
 use crate::approval_args::ApprovalArgs;
 use crate::dev_endpoints::{ENDPOINTS_FILE, Endpoints, SPEC_FILE, start_command};
 use crate::failover::{HEALTH_CHECK_TIMEOUT, StaggeredProbes, is_frozen};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::installation::{
     DEFAULT_AGENT_SOCKET, DEFAULT_SERVER_SOCKET, DEFAULT_WORKLOAD_SOCKET, Installation,
 };
@@ -175,7 +176,7 @@ impl ConnectArgs {
             None => Ok(()),
             Some(id) => {
                 let what = format!("--identity {id} has no effect on the local server");
-                Err(Failure::new("MM-3004", Exit::Usage, what)
+                Err(Failure::new(code::USAGE, what)
                     .with_reason("it selects your identity for a remote cluster")
                     .with_next_step("to filter by SPIFFE ID, use --spiffe-id"))
             }
@@ -248,7 +249,7 @@ impl ConnectArgs {
                 Err(e) => last = Some((socket, e)),
             }
         }
-        let failure = Failure::new("MM-3021", Exit::Unavailable, format!("cannot reach {who}"));
+        let failure = Failure::new(code::SOCKET_UNREACHABLE, format!("cannot reach {who}"));
         if !listening.is_empty() {
             return first_responsive(listening).await.ok_or_else(|| {
                 let seconds = HEALTH_CHECK_TIMEOUT.as_secs();
@@ -330,7 +331,7 @@ fn missing_endpoints_error(
     cause: &dyn std::error::Error,
     host: &Host,
 ) -> Failure {
-    let failed = |what| Failure::new("MM-3020", Exit::Unavailable, what);
+    let failed = |what| Failure::new(code::NO_DEV_CLUSTER, what);
     if let Ok(root) = std::path::absolute(directory)
         && host.disk.exists(&root.join(SPEC_FILE)).unwrap_or(false)
     {
@@ -373,12 +374,7 @@ pub fn parse_address_flag(flag: &str, text: &str, default_port: u16) -> Result<A
 
 /// Returns the error for an invalid flag value.
 pub fn invalid_flag_error(flag: &str, value: &str, error: &dyn std::error::Error) -> Failure {
-    Failure::new(
-        "MM-3516",
-        Exit::Usage,
-        format!("{flag} cannot be {value:?}"),
-    )
-    .with_cause(error)
+    Failure::new(code::SETTING_INVALID, format!("{flag} cannot be {value:?}")).with_cause(error)
 }
 
 /// Treats an empty variable as unset.
@@ -451,6 +447,7 @@ pub(crate) fn timeout_error(operation: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Exit;
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_request_succeeds_until_its_deadline() {

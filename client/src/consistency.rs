@@ -71,7 +71,7 @@ impl Consistency {
     /// Adds advice if the failure is due to a missing quorum.
     pub fn add_no_quorum_hint(self, failure: Failure) -> Failure {
         let stale = failure.exit() == Exit::Unavailable
-            && failure.to_string().contains(&code::STALE.to_string())
+            && failure.daemon_code() == Some(code::STALE)
             && self == Self::Linearizable;
         if !stale {
             return failure;

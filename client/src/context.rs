@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::text;
+use mintmark_proto::code;
 use mintmark_runtime::disk::{FileOwner, MODE_SECRET};
 use mintmark_runtime::host::Host;
 
 use crate::connect::ConnectArgs;
-use crate::failure::{Exit, Failure, write_error};
+use crate::failure::{Failure, write_error};
 
 /// The environment in which a client runs.
 #[derive(Clone)]
@@ -130,7 +131,7 @@ impl ClientContext {
 pub fn decode_text<'a>(path: &Path, content: &'a [u8]) -> Result<Cow<'a, str>, Failure> {
     text::decode_text(content).map_err(|e| {
         let what = format!("{} is not valid UTF-8", path.display());
-        Failure::new("MM-3003", Exit::Usage, what)
+        Failure::new(code::FILE_UNREADABLE, what)
             .with_cause(&e)
             .with_next_step("save the file as UTF-8, then repeat the command")
     })
@@ -138,7 +139,7 @@ pub fn decode_text<'a>(path: &Path, content: &'a [u8]) -> Result<Cow<'a, str>, F
 
 fn unreadable(path: &Path, cause: &dyn std::error::Error) -> Failure {
     let what = format!("cannot read {}", path.display());
-    Failure::new("MM-3003", Exit::Usage, what)
+    Failure::new(code::FILE_UNREADABLE, what)
         .with_cause(cause)
         .with_next_step("check the path and its permissions")
 }

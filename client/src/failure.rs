@@ -3,15 +3,13 @@
 //! Every failure has a message, a reason, a next step, a stable code (listed in `docs/errors.md`) and an exit code.
 //! Failures are printed once, by `main`.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::path::Path;
 
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code::{self, Code};
 use mintmark_runtime::daemon::error_log_line;
 use mintmark_runtime::error_text::{cause_lines, describe_with_causes};
-
-use crate::error_index;
 
 /// Process exit codes, stable and documented in `mintmark help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,26 +33,43 @@ pub enum Exit {
     Unhealthy = 8,
 }
 
+impl Exit {
+    fn for_code(code: Code) -> Self {
+        match code.exit_status() {
+            2 => Self::Usage,
+            3 => Self::NotFound,
+            4 => Self::Denied,
+            5 => Self::Unavailable,
+            6 => Self::Conflict,
+            7 => Self::Timeout,
+            8 => Self::Unhealthy,
+            _ => Self::Failure,
+        }
+    }
+}
+
 /// A failed command.
 #[derive(Debug)]
 pub struct Failure {
-    code: Cow<'static, str>,
+    code: Code,
     exit: Exit,
     message: String,
     reason: Option<String>,
     next_step: Option<String>,
+    status: Option<Box<tonic::Status>>,
     output_closed: bool,
 }
 
 impl Failure {
-    /// Creates a failure from a stable code, an exit code and a one-sentence message.
-    pub fn new(code: impl Into<Cow<'static, str>>, exit: Exit, message: impl Into<String>) -> Self {
+    /// Creates a failure from a one-sentence message. The code determines the exit status and the default next step.
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
-            code: code.into(),
-            exit,
+            code,
+            exit: Exit::for_code(code),
             message: message.into(),
             reason: None,
             next_step: None,
+            status: None,
             output_closed: false,
         }
     }
@@ -64,7 +79,7 @@ impl Failure {
     pub fn output_closed() -> Self {
         Self {
             output_closed: true,
-            ..Self::new("MM-3001", Exit::Failure, "the output was closed")
+            ..Self::new(code::OUTPUT_FAILED, "the output was closed")
         }
     }
 
@@ -86,20 +101,14 @@ impl Failure {
     }
 
     /// Converts a daemon's startup or exit error. Uses the first error code in the chain of causes, or else `code`.
-    pub fn from_daemon_error(code: &'static str, error: &dyn std::error::Error) -> Self {
+    pub fn from_daemon_error(code: Code, error: &dyn std::error::Error) -> Self {
         let layers = cause_lines(error.to_string(), error);
-        let own = layers
-            .iter()
-            .find_map(|words| error_index::find_error_code(words));
-        let code = own.map_or(Cow::Borrowed(code), |own| Cow::Owned(own.to_owned()));
+        let own = layers.iter().find_map(|words| Code::find(words));
+        let code = own.unwrap_or(code);
         let mut layers = layers
             .iter()
             .map(|words| words.replacen(&format!("{code}: "), "", 1));
-        let failure = Self::new(
-            code.clone(),
-            Exit::Failure,
-            layers.next().unwrap_or_default(),
-        );
+        let failure = Self::new(code, layers.next().unwrap_or_default());
         let causes: Vec<String> = layers.collect();
         if causes.is_empty() {
             return failure;
@@ -114,6 +123,7 @@ impl Failure {
         self
     }
 
+    /// Selects the exit status for a code that has several, or for a daemon's code.
     #[must_use]
     pub fn with_exit(mut self, exit: Exit) -> Self {
         self.exit = exit;
@@ -133,13 +143,12 @@ impl Failure {
         self
     }
 
-    /// Returns the explicit next step, if set. Otherwise falls back to the error index, looking up the daemon's code
+    /// Returns the explicit next step, if set. Otherwise falls back to the table of codes, looking up the daemon's code
     /// first and then this failure's code.
     pub fn next_step(&self) -> Option<&str> {
-        let of_daemon =
-            || error_index::advice_for_code(error_index::find_error_code(self.reason.as_deref()?)?);
+        let of_daemon = || self.daemon_code()?.advice();
         let given = self.next_step.as_deref().or_else(of_daemon);
-        given.or_else(|| error_index::advice_for_code(&self.code))
+        given.or_else(|| self.code.advice())
     }
 
     /// Formats the failure as a line of a daemon's JSON log.
@@ -150,12 +159,28 @@ impl Failure {
             message.push_str(why);
         }
         let next = self.next_step().unwrap_or_default();
-        error_log_line(now, &self.code, &message, next)
+        error_log_line(now, &self.code.to_string(), &message, next)
     }
 
     /// Returns the stable error code.
-    pub fn code(&self) -> &str {
-        &self.code
+    pub fn code(&self) -> Code {
+        self.code
+    }
+
+    /// Returns the code of the daemon's error that caused this failure.
+    pub fn daemon_code(&self) -> Option<Code> {
+        Code::find(self.reason())
+    }
+
+    /// Returns the status of the RPC that failed.
+    pub fn status(&self) -> Option<&tonic::Status> {
+        self.status.as_deref()
+    }
+
+    /// Returns true if the daemon is too old to know the method.
+    pub fn is_unknown_method(&self) -> bool {
+        self.status().map(tonic::Status::code) == Some(tonic::Code::Unimplemented)
+            && self.daemon_code().is_none()
     }
 
     pub fn message(&self) -> &str {
@@ -175,25 +200,24 @@ impl Failure {
     /// which includes its own stable error code.
     pub fn from_status(operation: &str, status: &tonic::Status) -> Self {
         use tonic::Code;
-        let (code, exit) = match status.code() {
-            Code::NotFound => ("MM-3010", Exit::NotFound),
-            Code::PermissionDenied | Code::Unauthenticated => ("MM-3011", Exit::Denied),
-            Code::Unavailable => ("MM-3012", Exit::Unavailable),
-            Code::AlreadyExists | Code::Aborted | Code::FailedPrecondition => {
-                ("MM-3013", Exit::Conflict)
-            }
+        let code = match status.code() {
+            Code::NotFound => code::RPC_NOT_FOUND,
+            Code::PermissionDenied | Code::Unauthenticated => code::RPC_DENIED,
+            Code::Unavailable => code::RPC_UNAVAILABLE,
+            Code::AlreadyExists | Code::Aborted | Code::FailedPrecondition => code::RPC_CONFLICT,
             // `Cancelled` and `Unknown` mean that the connection closed before a response arrived.
-            Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => ("MM-3014", Exit::Timeout),
-            Code::InvalidArgument | Code::OutOfRange => ("MM-3015", Exit::Usage),
-            _ => ("MM-3016", Exit::Failure),
+            Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => code::RPC_TIMEOUT,
+            Code::InvalidArgument | Code::OutOfRange => code::RPC_INVALID,
+            _ => code::DAEMON_FAILED,
         };
-        let mut failure = Self::new(code, exit, format!("cannot {operation}"));
+        let mut failure = Self::new(code, format!("cannot {operation}"));
+        failure.status = Some(Box::new(status.clone()));
         failure.reason = Some(if status.message().is_empty() {
             status.code().description().to_owned()
         } else {
             status.message().to_owned()
         });
-        if exit == Exit::Timeout {
+        if code == code::RPC_TIMEOUT {
             failure.next_step = Some(
                 "if the command makes a change, first check whether it took effect (the audit log records every \
                  change); then try again"
@@ -230,7 +254,7 @@ pub fn invalid_response_error(message: impl Into<String>) -> Failure {
 /// The error for a file that cannot be written or removed.
 pub fn write_error(path: &Path, cause: &dyn std::error::Error) -> Failure {
     let message = format!("cannot write {}", path.display());
-    Failure::new("MM-3416", Exit::Failure, message)
+    Failure::new(code::WRITE_FAILED, message)
         .with_cause(cause)
         .with_next_step("check the directory's permissions and free space")
 }
@@ -264,8 +288,9 @@ mod tests {
     #[test]
     fn the_next_step_is_the_nearest_that_is_known() {
         let of = |failure: Failure| failure.to_string().lines().last().unwrap().to_owned();
-        let plain = || Failure::new("MM-3003", Exit::Usage, "it broke");
+        let plain = || Failure::new(code::FILE_UNREADABLE, "it broke");
         assert_eq!(of(plain()), "  next: Check its path and permissions.");
+        assert_eq!(of(plain().with_reason("MM-1999: newer")), of(plain()));
         let daemons = of(plain().with_reason("MM-1303: sealed"));
         assert!(daemons.contains("key-encryption key"), "{daemons}");
         assert_eq!(
@@ -282,7 +307,7 @@ mod tests {
         #[error("outer")]
         struct Outer(#[source] std::io::Error);
         let outer = Outer(std::io::Error::other("inner"));
-        let text = Failure::new("MM-3000", Exit::Failure, "it broke")
+        let text = Failure::new(code::SETUP_FAILED, "it broke")
             .with_cause(&outer)
             .to_string();
         assert_eq!(text.lines().nth(1), Some("  why:  outer: inner"), "{text}");

@@ -14,7 +14,6 @@ pub mod connect;
 pub mod consistency;
 pub mod context;
 pub mod dev_endpoints;
-pub mod error_index;
 pub mod failover;
 pub mod failure;
 pub mod grants;

@@ -20,6 +20,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::tls::{
     Authorizer, ClusterAuthoritiesPolicy, mtls_client_config, tls_client_config,
 };
+use mintmark_proto::code;
 use mintmark_proto::header::DEFAULT_API_PORT;
 use mintmark_runtime::grpc::status::{
     describe_with_causes, is_certificate_rejected, is_server_unverified, lacks_required_algorithm,
@@ -36,7 +37,7 @@ use self::session::SignInSession;
 use crate::BoxFuture;
 use crate::connect::{ConnectArgs, channel_options, parse_address_flag};
 use crate::failover::{StaggeredProbes, is_serving};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::workload_api::IdentityChoice;
 
 /// Servers obtain their ML-DSA SVIDs within this time after the cluster has started to require them.
@@ -218,9 +219,8 @@ impl RemoteCluster {
             }
             None => tls_client_config(clock, servers),
         };
-        let tls = tls.map_err(|e| {
-            Failure::new("MM-3000", Exit::Failure, "cannot set up TLS").with_cause(&e)
-        })?;
+        let tls =
+            tls.map_err(|e| Failure::new(code::SETUP_FAILED, "cannot set up TLS").with_cause(&e))?;
         let probes = self.servers.iter().map(|server| {
             let target = DialTarget::tcp(server.clone(), Some(tls.clone()));
             let connected = Arc::new(AtomicBool::new(false));
@@ -281,7 +281,7 @@ impl From<NoServerReached> for Failure {
 /// Returns the error for an attempt to sign in without a context. A context is required to store the session.
 pub fn no_context_error() -> Failure {
     let what = "no context is selected";
-    Failure::new("MM-3620", Exit::NotFound, what)
+    Failure::new(code::CONTEXT_NOT_FOUND, what)
         .with_next_step("select one with --context; to add one, run the command that `mintmark context invite` prints on a server")
 }
 
@@ -307,7 +307,7 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
         .find(|one| is_server_unverified(&one.status));
     if let Some(ServerFailure { server, status, .. }) = unverified {
         let what = format!("cannot authenticate {server} as a server of this trust domain");
-        let failure = Failure::new("MM-3623", Exit::Unhealthy, what);
+        let failure = Failure::new(code::SERVER_UNTRUSTED, what);
         let failure = match lacks_required_algorithm(status) {
             true => failure
                 .with_reason("it has no ML-DSA SVID, or does not support X25519MLKEM768")
@@ -326,7 +326,7 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
     if let (Some(ServerFailure { server, status, .. }), Some(own)) = (turned_away, own) {
         let (id, source) = (own.svid.spiffe_id(), &own.source);
         let what = format!("{server} rejected {id} from {source}");
-        return Failure::new("MM-3625", Exit::Denied, what)
+        return Failure::new(code::IDENTITY_REJECTED, what)
             .with_reason(describe_with_causes(status))
             .into();
     }
@@ -342,6 +342,6 @@ fn no_answer(servers: &[(&Address, String)]) -> Failure {
     let lines: Vec<_> = lines
         .map(|(server, why)| format!("{server}: {why}"))
         .collect();
-    let failure = Failure::new("MM-3624", Exit::Unavailable, "cannot reach any server");
+    let failure = Failure::new(code::SERVERS_UNREACHABLE, "cannot reach any server");
     failure.with_reason(lines.join("\n"))
 }

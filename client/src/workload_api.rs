@@ -1,7 +1,7 @@
 //! Workload API helpers for commands: locating the endpoint, converting errors and selecting an identity.
 
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_runtime::error_text::find_error_code;
+use mintmark_proto::code::{self, Code};
 use mintmark_runtime::host::Host;
 use mintmark_workload_api::client::Client;
 use mintmark_workload_api::client::x509::{X509Identity, X509Update};
@@ -10,11 +10,7 @@ use mintmark_workload_api::error::ClientError;
 use nix::unistd::Uid;
 
 use crate::connect::ConnectArgs;
-use crate::error_index::advice_for_code;
-use crate::failure::{Exit, Failure};
-
-/// The agent appends this code to the errors that a wrong clock may have caused.
-const WRONG_CLOCK: &str = "MM-2099";
+use crate::failure::Failure;
 
 /// Selects one of a process's identities.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +46,7 @@ impl IdentityChoice {
         });
         let given: Vec<String> = given.collect();
         let what = format!("this process is not entitled to {wanted}");
-        Failure::new("MM-3430", Exit::NotFound, what)
+        Failure::new(code::NOT_ENTITLED, what)
             .with_reason(format!("it is entitled to {}", given.join(", ")))
             .with_next_step("choose one of these, or list the entries with `mintmark entry list`")
     }
@@ -66,8 +62,7 @@ pub fn endpoint(connect_args: &ConnectArgs, host: &Host) -> Result<Endpoint, Fai
     let address = connect_args.workload_api_address(host)?;
     address.parse().map_err(|e| {
         Failure::new(
-            "MM-3401",
-            Exit::Usage,
+            code::ENDPOINT_INVALID,
             format!("`{address}` is not a Workload API address"),
         )
         .with_cause(&e)
@@ -76,8 +71,11 @@ pub fn endpoint(connect_args: &ConnectArgs, host: &Host) -> Result<Endpoint, Fai
 }
 
 /// Returns true if the agent is rejecting all workloads because the agent itself has been banned or evicted.
-fn is_agent_denied(reason: &str) -> bool {
-    matches!(find_error_code(reason), Some("MM-2011" | "MM-2012"))
+pub fn is_agent_denied(reason: &str) -> bool {
+    matches!(
+        Code::find(reason),
+        Some(code::LOCAL_AGENT_BANNED | code::LOCAL_AGENT_EVICTED)
+    )
 }
 
 /// Converts a Workload API error to a failure with an exit code and a next step.
@@ -89,43 +87,43 @@ pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
     if !uid.is_root() {
         ask.push_str(" (as root, unless you started the agent yourself)");
     }
-    let (code, exit, next) = match error {
+    let (code, next) = match error {
         ClientError::NoAgent { .. } => (
-            "MM-3410",
-            Exit::Unavailable,
+            code::NO_AGENT,
             "run `mintmark doctor` to check whether the agent is running, or specify its socket with --socket or \
              SPIFFE_ENDPOINT_SOCKET; if `mintmark dev` is running, paste the `export` line that it printed into \
              this terminal",
         ),
         ClientError::NoIdentity(reason) if is_agent_denied(reason) => (
-            "MM-3411",
-            Exit::Denied,
+            code::NO_WORKLOAD_IDENTITY,
             "run `mintmark doctor` on this machine: it shows the command that restores the agent",
         ),
-        ClientError::NoIdentity(_) => ("MM-3411", Exit::Denied, ask.as_str()),
-        ClientError::Unavailable(reason) if reason.contains(WRONG_CLOCK) => (
-            "MM-3412",
-            Exit::Unavailable,
-            advice_for_code(WRONG_CLOCK).unwrap_or_default(),
-        ),
+        ClientError::NoIdentity(_) => (code::NO_WORKLOAD_IDENTITY, ask.as_str()),
+        // The agent appends this code to the errors that a wrong clock may have caused.
+        ClientError::Unavailable(reason)
+            if Code::find_all(reason).any(|code| code == code::WRONG_CLOCK) =>
+        {
+            (
+                code::AGENT_UNAVAILABLE,
+                code::WRONG_CLOCK.advice().unwrap_or_default(),
+            )
+        }
         // The advice comes from the agent's own error code.
-        ClientError::Unavailable(_) => ("MM-3412", Exit::Unavailable, ""),
-        ClientError::Timeout(_) | ClientError::Late(_) => ("MM-3413", Exit::Timeout, ""),
+        ClientError::Unavailable(_) => (code::AGENT_UNAVAILABLE, ""),
+        ClientError::Timeout(_) | ClientError::Late(_) => (code::AGENT_TIMEOUT, ""),
         ClientError::NotLocal { .. } => (
-            "MM-3401",
-            Exit::Usage,
+            code::ENDPOINT_INVALID,
             "run the command on the agent's node, or specify a local socket with --socket",
         ),
-        ClientError::Invalid(_) => ("MM-3414", Exit::Usage, "see --help for usage"),
+        ClientError::Invalid(_) => (code::AGENT_REQUEST_INVALID, "see --help for usage"),
         ClientError::Unsupported(_) => (
-            "MM-3415",
-            Exit::Failure,
+            code::AGENT_FAILED,
             "specify the Workload API socket, such as unix:///run/mintmark/agent/public/api.sock: this one may \
              be the agent's admin socket",
         ),
-        _ => ("MM-3415", Exit::Failure, "see the agent's log"),
+        _ => (code::AGENT_FAILED, "see the agent's log"),
     };
-    let failure = Failure::new(code, exit, format!("cannot {operation}")).with_cause(error);
+    let failure = Failure::new(code, format!("cannot {operation}")).with_cause(error);
     if next.is_empty() {
         return failure;
     }
@@ -135,6 +133,7 @@ pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Exit;
 
     #[test]
     fn who_is_refused_learns_which_command_explains_it() {

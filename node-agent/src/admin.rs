@@ -31,7 +31,7 @@ use crate::{
     local_api::LocalApiState,
     server_tls::OwnSvid,
     storage_health::StorageHealth,
-    workload::attestor::{AttestedProcess, ContainerName, PodKey},
+    workload::attestor::{AttestError, AttestedProcess, ContainerName, PodKey},
 };
 use mintmark_identity::tls::SvidSource;
 
@@ -168,7 +168,13 @@ impl AgentAdminService {
                     .attest_pid(pid)
                     .await
                     .map_err(|error| {
-                        let text = error.to_string();
+                        let text = match error {
+                            // The CLI of release 0.5 matches on "is gone".
+                            AttestError::ProcessExited => {
+                                format!("process {pid} is gone, or is not on this node")
+                            }
+                            error => error.to_string(),
+                        };
                         grpc_status::status_with_code(
                             Code::NotFound,
                             code::CALLER_NOT_ATTESTED,

@@ -65,7 +65,7 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub enum FatalAgentError {
     #[error(
         "{}: the trust domain has banned the agent {agent_id}",
-        code::AGENT_BANNED
+        code::LOCAL_AGENT_BANNED
     )]
     Banned { agent_id: String },
     /// The agent was evicted, and its join token cannot be reused.
@@ -73,7 +73,7 @@ pub enum FatalAgentError {
         "{}: the trust domain has evicted the agent {agent_id}, or its record expired after more than 30 days \
          offline; it needs a new join token to attest again. On a cloud VM, restart the agent to see the command \
          that readmits it",
-        code::AGENT_EVICTED
+        code::LOCAL_AGENT_EVICTED
     )]
     Evicted { agent_id: String },
     /// The server rejected the attestation evidence.

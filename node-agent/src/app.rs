@@ -11,7 +11,6 @@ use mintmark_identity::{
 };
 use mintmark_runtime::{
     Host,
-    daemon::EXIT_USAGE,
     disk::DiskLock,
     drain::{DrainTrigger, DrainWatch},
     readiness::Readiness,
@@ -54,11 +53,11 @@ pub enum StartError {
         /// The operating system's error.
         source: io::Error,
     },
-    #[error("{}: another agent is using {}", code::DATA_DIR_FOREIGN, path.display())]
+    #[error("{}: another agent is using {}", code::AGENT_DATA_DIR_FOREIGN, path.display())]
     DataDirInUse { path: PathBuf },
     #[error(
         "{}: the data directory belongs to another trust domain",
-        code::DATA_DIR_FOREIGN
+        code::AGENT_DATA_DIR_FOREIGN
     )]
     TrustDomainMismatch(#[source] IdentityStoreError),
     #[error("{}: cannot read the agent's identity", code::DISK)]
@@ -75,13 +74,15 @@ pub enum StartError {
 impl StartError {
     /// Returns the process exit code, following sysexits.h.
     #[must_use]
-    pub const fn exit_code(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Disk { .. } | Self::Identity(_) => 73,
-            Self::DataDirInUse { .. } | Self::TrustDomainMismatch(_) => 75,
-            Self::Trust(_) => 78,
-            Self::Listen(_) => 69,
-            Self::Tls(_) => 70,
+            Self::Disk { .. } | Self::Identity(_) => code::DISK.exit_status(),
+            Self::DataDirInUse { .. } | Self::TrustDomainMismatch(_) => {
+                code::AGENT_DATA_DIR_FOREIGN.exit_status()
+            }
+            Self::Trust(_) => code::NO_TRUST_ANCHOR.exit_status(),
+            Self::Listen(_) => code::AGENT_CANNOT_LISTEN.exit_status(),
+            Self::Tls(_) => code::TASK_FAILED.exit_status(),
         }
     }
 }
@@ -92,7 +93,7 @@ pub enum RunError {
     #[error(transparent)]
     Config(#[from] LoadError),
     /// The logging configuration is invalid.
-    #[error("{code}: {0}", code = code::CONFIG_INVALID)]
+    #[error("{code}: {0}", code = code::AGENT_CONFIG_INVALID)]
     Log(LoggingError),
     #[error("the agent failed to start")]
     Start(#[from] StartError),
@@ -107,14 +108,17 @@ pub enum RunError {
 impl RunError {
     /// Returns the process exit code, following sysexits.h.
     #[must_use]
-    pub const fn exit_code(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Config(_) | Self::Log(_) => EXIT_USAGE,
+            Self::Config(_) | Self::Log(_) => code::AGENT_CONFIG_INVALID.exit_status(),
             Self::Start(error) => error.exit_code(),
-            Self::Agent(FatalAgentError::NothingToAttestWith) => 78,
-            Self::Agent(FatalAgentError::Store(_)) => 73,
-            Self::Agent(_) => 77,
-            Self::Task { .. } => 70,
+            Self::Agent(FatalAgentError::NothingToAttestWith) => {
+                code::NOTHING_TO_ATTEST_WITH.exit_status()
+            }
+            Self::Agent(FatalAgentError::Store(_)) => code::DISK.exit_status(),
+            // Bans and evictions have the same status.
+            Self::Agent(_) => code::JOIN_TOKEN_REFUSED.exit_status(),
+            Self::Task { .. } => code::TASK_FAILED.exit_status(),
         }
     }
 }

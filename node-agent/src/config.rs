@@ -32,7 +32,7 @@ use self::{
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// The file is unreadable or malformed.
-    #[error("{}: cannot read the configuration", crate::code::CONFIG_INVALID)]
+    #[error("{}: cannot read the configuration", crate::code::AGENT_CONFIG_INVALID)]
     File(#[from] ConfigError),
     /// The file contains invalid values.
     #[error(transparent)]

@@ -95,8 +95,8 @@ impl CsiDriver {
 /// Builds an error that the kubelet reports as an event on the pod.
 fn failed(doing: &str, error: &io::Error) -> Status {
     let text = format!("cannot {doing}: {}", describe_with_causes(error));
-    tracing::warn!(code = %code::CANNOT_LISTEN, "{text}");
-    grpc_status::status_with_code(Code::Internal, code::CANNOT_LISTEN, &text)
+    tracing::warn!(code = %code::AGENT_CANNOT_LISTEN, "{text}");
+    grpc_status::status_with_code(Code::Internal, code::AGENT_CANNOT_LISTEN, &text)
 }
 
 impl Node for CsiDriver {

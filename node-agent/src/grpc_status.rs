@@ -6,27 +6,16 @@
 use std::time::Duration;
 
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::any::to_any;
+use mintmark_proto::any::{error_info, to_any};
 use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
+use mintmark_proto::header::ERROR_DOMAIN;
 use prost::{Message, Name};
 use tonic::{Code, Status};
 
 use crate::{cache::state::AgentDenial, code};
 
-/// Error code for an agent whose SVID was superseded by a newer one.
-pub const SVID_SUPERSEDED_CODE: &str = "MM-1106";
-/// Error code for an agent SVID that the server cannot verify.
-const SVID_UNVERIFIABLE_CODE: &str = "MM-1104";
-/// Error code for an agent that must authenticate with ML-DSA.
-const CLASSICAL_KEY_CODE: &str = "MM-1109";
-/// Error code for a caller that presented no SVID.
-const UNAUTHENTICATED_CODE: &str = "MM-1101";
-/// The error code returned when a server sheds a request.
-const OVERLOADED_CODE: &str = "MM-1311";
 /// Upper limit on retry hints, so that a faulty server cannot delay an agent indefinitely.
 const RETRY_HINT_MAX: Duration = Duration::from_secs(30);
-/// Domain of our error details.
-const ERROR_DOMAIN: &str = "mintmark";
 /// Error domain for the reasons defined by the Broker API.
 const SPIFFE_DOMAIN: &str = "spiffe.io";
 
@@ -63,29 +52,29 @@ fn with_error_infos(grpc: Code, message: String, reasons: &[(&str, String)]) -> 
 #[must_use]
 pub fn is_svid_rejected(status: &Status) -> bool {
     matches!(
-        mintmark_error_code(status).as_deref(),
-        Some(SVID_SUPERSEDED_CODE | SVID_UNVERIFIABLE_CODE | CLASSICAL_KEY_CODE)
+        mintmark_error_code(status),
+        Some(code::AGENT_NOT_ACTIVE | code::AGENT_EXPIRED | code::CLASSICAL_CALLER)
     )
 }
 
 /// Returns true if the server refused the agent's key because the cluster requires ML-DSA.
 #[must_use]
 pub fn is_classical_key_refused(status: &Status) -> bool {
-    mintmark_error_code(status).as_deref() == Some(CLASSICAL_KEY_CODE)
+    mintmark_error_code(status) == Some(code::CLASSICAL_CALLER)
 }
 
 /// Returns true if the server could not verify the agent's SVID, for example because it trusts a different set of
 /// authorities.
 #[must_use]
 pub fn is_svid_unverifiable(status: &Status) -> bool {
-    mintmark_error_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
+    mintmark_error_code(status) == Some(code::AGENT_EXPIRED)
 }
 
 /// Returns true if the server refused a call because the agent's own SVID is missing, expired or outdated. That says
 /// nothing about the rights of a workload.
 #[must_use]
 pub fn is_about_agent_svid(status: &Status) -> bool {
-    is_svid_rejected(status) || mintmark_error_code(status).as_deref() == Some(UNAUTHENTICATED_CODE)
+    is_svid_rejected(status) || mintmark_error_code(status) == Some(code::UNAUTHENTICATED)
 }
 
 /// Returns true if the transport refused a request for its size. Release 0.5 does that to an unauthenticated
@@ -97,15 +86,8 @@ pub fn is_too_large(status: &Status) -> bool {
 
 /// Extracts the Mintmark error code from a status.
 #[must_use]
-pub fn mintmark_error_code(status: &Status) -> Option<String> {
-    RpcStatus::decode(status.details())
-        .ok()?
-        .details
-        .iter()
-        .filter(|any| any.type_url == ErrorInfo::type_url())
-        .filter_map(|any| ErrorInfo::decode(any.value.as_slice()).ok())
-        .find(|info| info.domain == ERROR_DOMAIN)
-        .map(|info| info.reason)
+pub fn mintmark_error_code(status: &Status) -> Option<code::Code> {
+    code::Code::parse(&error_info(status.details())?.reason)
 }
 
 /// How long the server asks the caller to wait before a retry (`google.rpc.RetryInfo`), at most 30 s.
@@ -123,7 +105,7 @@ pub fn retry_after(status: &Status) -> Option<Duration> {
 /// jitter and grows with the server's backlog, so it replaces the caller's own backoff.
 #[must_use]
 pub fn overload_delay(status: &Status) -> Option<Duration> {
-    retry_after(status).filter(|_| mintmark_error_code(status).as_deref() == Some(OVERLOADED_CODE))
+    retry_after(status).filter(|_| mintmark_error_code(status) == Some(code::OVERLOADED))
 }
 
 /// Returns the denial if the status reports that this agent is banned or evicted.
@@ -135,9 +117,9 @@ pub fn agent_denial(status: &Status) -> Option<AgentDenial> {
     ) {
         return None;
     }
-    match mintmark_error_code(status)?.as_str() {
-        "MM-1103" => Some(AgentDenial::Banned),
-        "MM-1105" => Some(AgentDenial::Evicted),
+    match mintmark_error_code(status)? {
+        code::AGENT_BANNED => Some(AgentDenial::Banned),
+        code::AGENT_NOT_ATTESTED => Some(AgentDenial::Evicted),
         _ => None,
     }
 }
@@ -224,8 +206,8 @@ pub fn delegation_not_granted(person: &SpiffeId, programs: &[&str]) -> Status {
 #[must_use]
 pub fn agent_denied(denial: AgentDenial) -> Status {
     let (code, what) = match denial {
-        AgentDenial::Banned => (code::AGENT_BANNED, "banned"),
-        AgentDenial::Evicted => (code::AGENT_EVICTED, "evicted"),
+        AgentDenial::Banned => (code::LOCAL_AGENT_BANNED, "banned"),
+        AgentDenial::Evicted => (code::LOCAL_AGENT_EVICTED, "evicted"),
     };
     let message = format!("no identity issued ({code}: the trust domain has {what} this agent)");
     with_details(Code::PermissionDenied, code, message)
@@ -268,7 +250,7 @@ pub fn svid_not_ready(problem: &str) -> Status {
 pub fn shutting_down() -> Status {
     status_with_code(
         Code::Unavailable,
-        code::SHUTTING_DOWN,
+        code::AGENT_SHUTTING_DOWN,
         "the agent is shutting down",
     )
 }
@@ -295,7 +277,7 @@ pub(crate) mod tests {
 
     /// The status returned when a server sheds a request.
     pub(crate) fn overloaded(delay: Duration) -> Status {
-        with_hint(OVERLOADED_CODE, delay)
+        with_hint("MM-1311", delay)
     }
 
     #[test]
@@ -336,7 +318,7 @@ pub(crate) mod tests {
     fn spires_phrase_comes_first_and_the_code_is_in_text_and_details() {
         let status = no_identity();
         assert!(status.message().starts_with("no identity issued (MM-2003"));
-        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2003");
+        assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2003");
         assert_eq!(status.code(), Code::PermissionDenied);
     }
 

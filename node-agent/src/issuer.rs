@@ -13,10 +13,7 @@ use mintmark_identity::{
     },
 };
 use mintmark_proto::mintmark::agent::v1::LeafPosition;
-use mintmark_runtime::{
-    error_text::{describe_with_causes, find_error_code},
-    request_id::RequestId,
-};
+use mintmark_runtime::{error_text::describe_with_causes, request_id::RequestId};
 use tonic::Code;
 
 use crate::cache::entries::CachedEntry;
@@ -167,7 +164,8 @@ impl IssueError {
     /// Returns the stable error code if there is one, otherwise the gRPC code.
     #[must_use]
     pub fn reason(&self) -> String {
-        find_error_code(&self.message).map_or_else(|| format!("{:?}", self.code), str::to_owned)
+        crate::code::Code::find(&self.message)
+            .map_or_else(|| format!("{:?}", self.code), |code| code.to_string())
     }
 
     /// Returns true if an unchanged retry may succeed.

@@ -16,7 +16,6 @@ mod app;
 pub mod attestation;
 pub mod broker_api;
 pub mod cache;
-pub mod code;
 pub mod config;
 mod connection;
 mod connection_task;
@@ -51,6 +50,8 @@ pub mod workload_secrets;
 pub mod fuzzing {
     pub use crate::sync::convert::{ConvertError, parse_update};
 }
+
+pub use mintmark_proto::code;
 
 pub use agent_svid::FatalAgentError;
 pub use app::{Agent, RunError, RunningAgent, StartError, run, run_with_config_file};

@@ -58,7 +58,7 @@ const BROKER_MODE: SocketPermissions = SocketPermissions {
 };
 
 #[derive(Debug, thiserror::Error)]
-#[error("{}: cannot listen on {place}", code::CANNOT_LISTEN)]
+#[error("{}: cannot listen on {place}", code::AGENT_CANNOT_LISTEN)]
 pub struct ListenError {
     place: String,
     source: io::Error,

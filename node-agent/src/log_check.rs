@@ -163,8 +163,8 @@ impl AuditLogCheckQueue {
         tracing::error!(
             leaf = leaf.map(|leaf| leaf.leaf_index),
             problem,
-            "{}: a server issued an SVID to this agent that is not in the audit log; see `mintmark help MM-2031`",
-            code::SVID_NOT_LOGGED
+            "{code}: a server issued an SVID to this agent that is not in the audit log; see `mintmark help {code}`",
+            code = code::SVID_NOT_LOGGED
         );
     }
 }

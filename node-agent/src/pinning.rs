@@ -7,6 +7,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use mintmark_identity::{
     cluster_trust::ClusterAuthorities, statement::TrustDomainKeyPin, trust_domain::TrustDomain,
 };
+use mintmark_proto::code;
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse};
 use mintmark_proto::statement::{self, StatementError, VerifiedStatement};
 use mintmark_runtime::Host;
@@ -219,7 +220,7 @@ impl PinnedTrustDomainKey {
             "a server with older state than this agent responded: {}",
             status.message()
         );
-        status_with_code(Code::Unavailable, statement::STATEMENT_REFUSED, &text)
+        status_with_code(Code::Unavailable, code::STATEMENT_REFUSED, &text)
     }
 
     /// Fetches a server's epoch and audit log key, signed by the trust-domain key. The epoch may be older than the

@@ -102,7 +102,8 @@ fn warn_of_alias_conflict(before: &NodeAliases, now: &NodeAliases) {
         names = now.names.join(" "),
         agents = now.conflicting_agents.join(" "),
         "another node joined with the same name, so both serve the entries with that parent: see `mintmark help \
-         MM-1361`"
+         {code}`",
+        code = code::NAMESAKE
     );
 }
 

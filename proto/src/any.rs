@@ -1,4 +1,4 @@
-//! Packs messages into `google.protobuf.Any`.
+//! Packs and unpacks `google.protobuf.Any` messages.
 //!
 //! Type URLs are defined only for the messages that are sent this way.
 
@@ -8,7 +8,7 @@ use prost_types::Any;
 #[cfg(feature = "all-protocols")]
 use crate::envoy::extensions::transport_sockets::tls::v3::{Secret, SpiffeCertValidatorConfig};
 #[cfg(feature = "all-protocols")]
-use crate::google::rpc::{ErrorInfo, RetryInfo};
+use crate::google::rpc::{ErrorInfo, RetryInfo, Status};
 use crate::spiffe::broker::{KubernetesObjectReference, WorkloadPidReference};
 #[cfg(feature = "all-protocols")]
 use crate::spire::types::PermissionDeniedDetails;
@@ -20,6 +20,17 @@ pub fn to_any<M: Message + Name>(message: &M) -> Any {
         type_url: M::type_url(),
         value: message.encode_to_vec(),
     }
+}
+
+/// Returns the `ErrorInfo` that carries the error code, from the details of a gRPC status.
+#[cfg(feature = "all-protocols")]
+#[must_use]
+pub fn error_info(status_details: &[u8]) -> Option<ErrorInfo> {
+    let details = Status::decode(status_details).ok()?.details;
+    details
+        .iter()
+        .filter_map(|any| any.to_msg::<ErrorInfo>().ok())
+        .find(|info| info.domain == crate::header::ERROR_DOMAIN)
 }
 
 macro_rules! type_names {

@@ -28,6 +28,9 @@ pub const ORIGIN_HEADER: &str = "mintmark-entry-origin";
 
 /// The `domain` of the `ErrorInfo` that carries an error code.
 pub const ERROR_DOMAIN: &str = "mintmark";
+/// The key in `ErrorInfo.metadata` that names a missing or damaged object of the audit archive. An outage has the same
+/// error code, but not this key.
+pub const DAMAGED_OBJECT_KEY: &str = "damaged_object";
 /// Maximum number of voters. Additional voters would only slow down replication.
 pub const VOTERS_MAX: usize = 5;
 /// Default port of the server API, the same as SPIRE's.

@@ -29,6 +29,8 @@ pub mod issuance;
 #[cfg(feature = "all-protocols")]
 pub mod key_binding;
 #[cfg(feature = "all-protocols")]
+pub mod legacy_messages;
+#[cfg(feature = "all-protocols")]
 pub mod node_health;
 #[cfg(feature = "all-protocols")]
 mod redacted;

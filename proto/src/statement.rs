@@ -16,17 +16,12 @@ use mintmark_identity::{
 use prost::Message;
 use tonic::{Status, transport::Channel};
 
-use crate::code::Code;
+use crate::code::{NO_TRUST_ANCHOR, STATEMENT_REFUSED};
 use crate::mintmark::agent::v1::{
     GetStatementRequest, GetStatementResponse, Statement, agent_client::AgentClient,
 };
 use crate::mintmark::state::v1::KeyRevocation;
 use crate::size_limits::STATEMENT_BYTES_MAX;
-
-/// The agent's error code for a missing trust anchor.
-pub const NO_TRUST_ANCHOR: Code = Code::new(2022);
-/// The agent's error code for a statement that did not verify.
-pub const STATEMENT_REFUSED: Code = Code::new(2023);
 
 /// The reason for rejecting a statement.
 #[derive(Debug, thiserror::Error)]

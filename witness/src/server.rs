@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_client::context::ClientContext;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::daemon::{DaemonConfig, DaemonProcess};
 use mintmark_runtime::drain::drain;
 use mintmark_runtime::http::HttpServer;
@@ -66,7 +67,7 @@ impl Witness {
         let listener = context.host.network.listen(&address).await;
         let listener = listener.map_err(|error| unusable(listen, &error))?;
         let process = DaemonProcess::prepare(&context.host, &Logging, None)
-            .map_err(|error| Failure::from_daemon_error("MM-3016", &error))?;
+            .map_err(|error| Failure::from_daemon_error(code::DAEMON_FAILED, &error))?;
         Ok(Self {
             cosigner,
             log_names,
@@ -95,7 +96,7 @@ impl Witness {
         let server = HttpServer::new(Arc::new(self.cosigner).router());
         let ended = serve(server, self.listener, &self.process).await;
         self.process.finish().await;
-        ended.map_err(|panic| Failure::from_daemon_error("MM-3016", &panic))
+        ended.map_err(|panic| Failure::from_daemon_error(code::DAEMON_FAILED, &panic))
     }
 }
 
@@ -129,7 +130,7 @@ fn keys_by_log(given: &[String]) -> Result<BTreeMap<String, Vec<NoteVerifier>>, 
     for vkey in given {
         let key = NoteVerifier::parse(vkey.trim()).map_err(|error| {
             let what = format!("{vkey:?} is not a valid log public key");
-            Failure::new("MM-3560", Exit::Usage, what).with_cause(&error)
+            Failure::new(code::LOG_KEY_INVALID, what).with_cause(&error)
         })?;
         logs.entry(key.name().to_owned()).or_default().push(key);
     }
@@ -138,5 +139,5 @@ fn keys_by_log(given: &[String]) -> Result<BTreeMap<String, Vec<NoteVerifier>>, 
 
 fn unusable(address: &str, error: &dyn std::error::Error) -> Failure {
     let what = format!("the witness cannot listen on {address}");
-    Failure::new("MM-3563", Exit::Usage, what).with_cause(error)
+    Failure::new(code::WITNESS_CANNOT_LISTEN, what).with_cause(error)
 }

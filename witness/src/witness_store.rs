@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use mintmark_client::context::ClientContext;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::entropy::draw_bytes;
+use mintmark_proto::code;
 use mintmark_runtime::disk::{Disk, DiskLock, MODE_DIRECTORY, MODE_SECRET};
 use mintmark_tlog::Checkpoint;
 use mintmark_tlog::cosignature::{WitnessKey, WitnessSigner};
@@ -63,7 +64,7 @@ pub fn log_name_hash(log: &str) -> String {
 
 fn damaged(path: &Path, why: impl Into<String>) -> Failure {
     let what = format!("{} is damaged", path.display());
-    Failure::new("MM-3562", Exit::Unhealthy, what).with_reason(why)
+    Failure::new(code::WITNESS_DATA_DAMAGED, what).with_reason(why)
 }
 
 impl WitnessStore {
@@ -74,11 +75,11 @@ impl WitnessStore {
         let lock = lock.map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => {
                 let what = format!("{} is in use by another witness", folder.display());
-                Failure::new("MM-3561", Exit::Conflict, what)
+                Failure::new(code::WITNESS_DIR_LOCKED, what)
             }
             _ => {
                 let what = format!("cannot use {}", folder.display());
-                Failure::new("MM-3416", Exit::Failure, what).with_cause(&error)
+                Failure::new(code::WRITE_FAILED, what).with_cause(&error)
             }
         })?;
         Ok(Self {
@@ -97,7 +98,7 @@ impl WitnessStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => {
                 let what = format!("cannot read {}", path.display());
-                Err(Failure::new("MM-3003", Exit::Usage, what).with_cause(&error))
+                Err(Failure::new(code::FILE_UNREADABLE, what).with_cause(&error))
             }
         }
     }
@@ -113,7 +114,7 @@ impl WitnessStore {
         let [signer, _] = &signers;
         if name.is_some_and(|name| name != signer.key().name()) {
             let what = format!("this witness is named {}", signer.key().name());
-            return Err(Failure::new("MM-3564", Exit::Usage, what)
+            return Err(Failure::new(code::WITNESS_NAME_INVALID, what)
                 .with_next_step("omit --name, or start with an empty directory and a new key"));
         }
         Ok(signers)
@@ -142,7 +143,7 @@ impl WitnessStore {
         let seed: [u8; 32] = draw_bytes(&*context.host.entropy);
         let unusable = |error| {
             let what = format!("invalid witness name {name:?}");
-            Failure::new("MM-3564", Exit::Usage, what)
+            Failure::new(code::WITNESS_NAME_INVALID, what)
                 .with_cause(&error)
                 .with_next_step("choose a name such as partner.example/witness")
         };

@@ -202,7 +202,7 @@ async fn prove_unlogged_svid(store: &MemoryStore, signer: &NoteSigner, issued_ms
     let source = LogSource::Archive(log.unwrap(), String::new());
     let now = Timestamp::from_unix_millis(issued_ms + LONG_TTL_MS);
     let proof = prove_svid(&source, signer.verifier(), &svid, now).await;
-    assert_eq!(proof.unwrap_err().code(), "MM-3509");
+    assert_eq!(proof.unwrap_err().code(), mintmark_proto::code::NOT_IN_LOG);
 }
 
 /// Returns each query with its number of matches.

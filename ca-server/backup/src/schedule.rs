@@ -16,8 +16,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use mintmark_audit::search::SearchIndex;
 use mintmark_consensus::ClockState;
+use mintmark_proto::code;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_runtime::job_failures::{BACKUP_SOURCE_PROBLEM, JobFailures, ServerJob};
+use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_signer::KeyringError;
 use thiserror::Error;
@@ -49,9 +50,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 enum ScheduleError {
     #[error(transparent)]
     Storage(#[from] io::Error),
-    #[error("{BACKUP_SOURCE_PROBLEM}")]
+    #[error("{}: the server could not complete it", code::BACKUP)]
     Source(#[from] CreateBackupError),
-    #[error("{BACKUP_SOURCE_PROBLEM}: its clock differs from those of the other servers")]
+    #[error(
+        "{}: the server could not complete it: its clock differs from those of the other servers",
+        code::BACKUP
+    )]
     ClockSkew,
 }
 

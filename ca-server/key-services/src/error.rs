@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fmt;
 
+use mintmark_proto::code::{self, Code};
 use mintmark_runtime::error_text::describe_with_causes;
 
 /// Maximum length of the error detail, which may include text from a response.
@@ -36,7 +37,7 @@ pub enum ErrorKind {
 impl ErrorKind {
     /// Returns the stable error code.
     #[must_use]
-    pub const fn code(self) -> &'static str {
+    pub const fn code(self) -> Code {
         self.row().0
     }
 
@@ -48,72 +49,53 @@ impl ErrorKind {
 
     /// Returns the next step for an operator.
     #[must_use]
-    pub const fn advice(self) -> &'static str {
-        self.row().3
+    pub fn advice(self) -> &'static str {
+        self.code()
+            .advice()
+            .unwrap_or_default()
+            .trim_end_matches('.')
     }
 
-    /// The code, label, summary and advice.
-    const fn row(self) -> (&'static str, &'static str, &'static str, &'static str) {
+    /// The code, label and summary.
+    const fn row(self) -> (Code, &'static str, &'static str) {
         match self {
             Self::Unavailable => (
-                "MM-1460",
+                code::KEY_SERVICE_UNAVAILABLE,
                 "unavailable",
                 "is unavailable",
-                "Restore the service or the route to it; running servers retry automatically",
             ),
             Self::WrongCredentials => (
-                "MM-1461",
+                code::KEY_SERVICE_CREDENTIALS,
                 "wrong_credentials",
                 "has no valid credentials",
-                "Replace the credentials; files are read again without a restart, except for systemd credentials",
             ),
             Self::PermissionDenied => (
-                "MM-1462",
+                code::KEY_SERVICE_DENIED,
                 "permission_denied",
                 "denied the operation",
-                "Grant the permissions listed in `mintmark help guides/key-services`",
             ),
-            Self::KeyNotFound => (
-                "MM-1463",
-                "key_not_found",
-                "was not found",
-                "Correct the name in the configuration, or restore the key; Mintmark never creates keys",
-            ),
-            Self::KeyDisabled => (
-                "MM-1464",
-                "key_disabled",
-                "is disabled",
-                "Enable the key or its version again, unless it was disabled because of a compromise",
-            ),
+            Self::KeyNotFound => (code::KEY_NOT_FOUND, "key_not_found", "was not found"),
+            Self::KeyDisabled => (code::KEY_DISABLED, "key_disabled", "is disabled"),
             Self::KeyChanged => (
-                "MM-1465",
+                code::KEY_CHANGED,
                 "key_changed",
                 "is not the key that was used before",
-                "Point the name back at the original key, or configure that key and its version explicitly",
             ),
-            Self::WrongKeyType => (
-                "MM-1466",
-                "wrong_key_type",
-                "has the wrong type",
-                "Configure a key of a type listed in `mintmark help guides/key-services`",
-            ),
+            Self::WrongKeyType => (code::WRONG_KEY_TYPE, "wrong_key_type", "has the wrong type"),
             Self::InvalidCiphertext => (
-                "MM-1467",
+                code::CIPHERTEXT_INVALID,
                 "invalid_ciphertext",
                 "cannot decrypt the wrapped key",
-                "Check that the file belongs to this server, and that the key was not replaced by another of the same name",
             ),
             Self::Misconfigured => (
-                "MM-1468",
+                code::KEY_SERVICE_MISCONFIGURED,
                 "misconfigured",
                 "is misconfigured",
-                "Correct the setting or file named here",
             ),
             Self::InvalidResponse => (
-                "MM-1469",
+                code::KEY_SERVICE_RESPONSE,
                 "invalid_response",
                 "returned an unexpected response",
-                "Check that the configured address and names belong to this kind of service",
             ),
         }
     }
@@ -154,7 +136,8 @@ impl KeyServiceError {
 
 impl fmt::Display for KeyServiceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (code, _, summary, advice) = self.kind.row();
+        let (code, _, summary) = self.kind.row();
+        let advice = self.kind.advice();
         let detail = self.detail.trim_end_matches('.');
         write!(f, "{code}: {} {summary}: {detail}. {advice}", self.key)
     }
@@ -167,8 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_has_a_documented_code_of_its_own() {
-        let page = include_str!("../../../docs/errors.md");
+    fn each_kind_has_a_code_of_its_own() {
         for (kind, code) in [
             (ErrorKind::Unavailable, "MM-1460"),
             (ErrorKind::WrongCredentials, "MM-1461"),
@@ -183,7 +165,6 @@ mod tests {
         ] {
             let message = KeyServiceError::new(kind, "the key", "detail").to_string();
             assert!(message.starts_with(code), "{message}");
-            assert!(page.contains(&format!("\n| {code} | ")), "{code}");
         }
     }
 }

@@ -37,10 +37,24 @@ const KIND: ResourceKind = ResourceKind {
     kind: "ClusterFederatedTrustDomain",
     plural: "clusterfederatedtrustdomains",
 };
-/// Starts a problem for which `doctor` has a separate finding.
-const FETCH_PROBLEM: &str = "cannot fetch the bundle";
 /// Interval between full resyncs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The reason why a resource has no working federation.
+struct Problem {
+    message: String,
+    /// False if the resource was accepted but its bundle cannot be fetched, which `doctor` reports separately.
+    is_rejection: bool,
+}
+
+impl Problem {
+    fn rejection(message: String) -> Self {
+        Self {
+            message,
+            is_rejection: true,
+        }
+    }
+}
 
 /// The federation controller of one Kubernetes cluster.
 #[derive(Debug)]
@@ -205,7 +219,7 @@ impl FederationReconciler {
         resources: &[&FederatedDomainResource],
         holders: &Holders,
         reported: &mut BTreeMap<String, String>,
-    ) -> BTreeMap<String, String> {
+    ) -> BTreeMap<String, Problem> {
         let (mut owners, mut problems) = (BTreeMap::new(), BTreeMap::new());
         for resource in resources {
             let (name, spec) = (&resource.metadata.name, &resource.spec);
@@ -219,26 +233,33 @@ impl FederationReconciler {
                         let dropped = self.dropped_keys(&wanted);
                         self.put(wanted).await.map(|()| dropped)
                     }
-                    owner => Err(format!(
+                    owner => Err(Problem::rejection(format!(
                         "the older resource {owner} already federates with {}; delete one of them",
                         wanted.trust_domain
-                    )),
+                    ))),
                 },
-                Err(problem) => Err(problem),
+                Err(message) => Err(Problem::rejection(message)),
             };
             if let Err(problem) = &outcome {
                 // A rejected edit must not let a newer resource change the endpoint.
                 if let Some(domain) = resource.held_domain(holders)
-                    && is_rejection(problem)
+                    && problem.is_rejection
                     && self.settings.check_class(&spec.class_name).is_ok()
                 {
                     owners.entry(domain).or_insert(name);
                 }
-                problems.insert(resource.metadata.uid.clone(), truncate_message(problem));
+                let message = truncate_message(&problem.message);
+                problems.insert(
+                    resource.metadata.uid.clone(),
+                    Problem {
+                        message,
+                        ..*problem
+                    },
+                );
             }
             let (reason, problem) = match outcome {
                 Ok(dropped) => ("KeysSkipped", dropped.join("; ")),
-                Err(problem) => ("NotFederated", problem),
+                Err(problem) => ("NotFederated", problem.message),
             };
             let last = reported.insert(resource.metadata.uid.clone(), problem.clone());
             if !problem.is_empty() && last.as_ref() != Some(&problem) {
@@ -257,7 +278,7 @@ impl FederationReconciler {
         &self,
         resources: &[&FederatedDomainResource],
         holders: &Holders,
-        mut problems: BTreeMap<String, String>,
+        mut problems: BTreeMap<String, Problem>,
         written: &mut BTreeMap<String, FederatedDomainStatus>,
     ) {
         for resource in resources {
@@ -267,7 +288,10 @@ impl FederationReconciler {
                 trust_domain: held
                     .map(|(domain, _)| domain.to_string())
                     .unwrap_or_default(),
-                problem: problems.remove(uid).unwrap_or_default(),
+                problem: problems
+                    .remove(uid)
+                    .map(|problem| problem.message)
+                    .unwrap_or_default(),
             };
             // Older CRDs and roles do not allow this status, so retry only if the resource has one.
             let is_repeated = written.insert(uid.clone(), status.clone()).as_ref() == Some(&status);
@@ -319,7 +343,7 @@ impl FederationReconciler {
     async fn remove_others(
         &self,
         resources: &[&FederatedDomainResource],
-        problems: &BTreeMap<String, String>,
+        problems: &BTreeMap<String, Problem>,
         holders: &mut Holders,
         is_new_list: bool,
         brake: &mut DeletionBrake<TrustDomain>,
@@ -336,7 +360,7 @@ impl FederationReconciler {
             .map(|one| {
                 let is_rejected = problems
                     .get(&one.metadata.uid)
-                    .is_some_and(|problem| is_rejection(problem));
+                    .is_some_and(|problem| problem.is_rejection);
                 let wanted = one.spec.read().ok().filter(|_| !is_rejected);
                 (*one, wanted.map(|wanted| wanted.trust_domain))
             })
@@ -368,7 +392,7 @@ impl FederationReconciler {
             .read(|state| holders.retain(|domain, _| state.federated_domain(domain).is_some()));
     }
 
-    async fn put(&self, wanted: WantedFederation) -> Result<(), String> {
+    async fn put(&self, wanted: WantedFederation) -> Result<(), Problem> {
         let fetch_problem = |state: &State| {
             let known = state.federated_domain(&wanted.trust_domain)?;
             // Bundles are not compared, because the resource provides only the initial bundle.
@@ -379,7 +403,12 @@ impl FederationReconciler {
         match self.consensus.read(fetch_problem).as_deref() {
             None => {}
             Some("") => return Ok(()),
-            Some(problem) => return Err(format!("{FETCH_PROBLEM}: {problem}")),
+            Some(problem) => {
+                return Err(Problem {
+                    message: format!("cannot fetch the bundle: {problem}"),
+                    is_rejection: false,
+                });
+            }
         }
         // Checking here also covers older cluster formats, and keeps repeated denials out of the audit log.
         let bundle = self.consensus.read(|state| {
@@ -387,7 +416,8 @@ impl FederationReconciler {
             let known = state.federated_domain(&wanted.trust_domain);
             let is_current = |bundle: &Bundle| !known.is_some_and(|known| known.supersedes(bundle));
             Ok::<_, String>(wanted.bundle.filter(is_current))
-        })?;
+        });
+        let bundle = bundle.map_err(Problem::rejection)?;
         let put = PutFederation {
             trust_domain: wanted.trust_domain.to_string(),
             endpoint: Some((&wanted.endpoint).into()),
@@ -395,7 +425,9 @@ impl FederationReconciler {
             managed_by: self.manager(),
             ..PutFederation::default()
         };
-        self.propose(command::Body::PutFederation(put)).await
+        self.propose(command::Body::PutFederation(put))
+            .await
+            .map_err(Problem::rejection)
     }
 
     /// Proposes a change, and returns the reason if the state machine rejects it. A failed proposal is retried on the
@@ -451,18 +483,16 @@ fn find_holder(
     Some(holder.metadata.uid.clone())
 }
 
-fn is_rejection(problem: &str) -> bool {
-    !problem.starts_with(FETCH_PROBLEM)
-}
-
 fn report_problems(
     finding: &ResourceProblems,
     resources: &[&FederatedDomainResource],
-    problems: &BTreeMap<String, String>,
+    problems: &BTreeMap<String, Problem>,
 ) {
     let failing = resources.iter().filter_map(|one| {
-        let problem = problems.get(&one.metadata.uid)?.as_str();
-        is_rejection(problem).then_some((KIND, one.metadata.name.as_str(), problem))
+        let problem = problems.get(&one.metadata.uid)?;
+        problem
+            .is_rejection
+            .then_some((KIND, one.metadata.name.as_str(), problem.message.as_str()))
     });
     finding.report(&failing.collect::<Vec<_>>());
 }

@@ -193,7 +193,7 @@ impl StartError {
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         // A full disk has its own error code, but scripts expect the exit code of the step that failed.
-        exit_code(match (self, self.code()) {
+        let step = match (self, self.code()) {
             (Self::Directory { .. } | Self::Consensus(OpenError::FolderUnusable { .. }), _) => {
                 code::DIRECTORY
             }
@@ -206,21 +206,8 @@ impl StartError {
             }
             (Self::Vault(_), code::STORE_FAILED) => code::VAULT_UNUSABLE,
             (_, code) => code,
-        })
-    }
-}
-
-fn exit_code(code: Code) -> u8 {
-    match code {
-        code::CONFIG_INVALID => 64,
-        code::CANNOT_LISTEN | code::JOIN_FAILED => 69,
-        code::DIRECTORY => 73,
-        code::DIVERGED => 65,
-        code::STORE | code::STORE_FAILED => 74,
-        code::DATA_DIR_LOCKED => 75,
-        code::WRONG_KEK => 77,
-        code::DATA_DIR_FOREIGN | code::VAULT_UNUSABLE | code::REMOVED | code::ALREADY_FOUNDED => 78,
-        _ => 70,
+        };
+        step.exit_status()
     }
 }
 
@@ -248,9 +235,9 @@ impl RunError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Start(error) => error.exit_code(),
-            Self::Consensus(fault) => exit_code(fault_code(fault)),
-            Self::Kek(_) => exit_code(code::WRONG_KEK),
-            Self::Task { .. } => exit_code(code::TASK_FAILED),
+            Self::Consensus(fault) => fault_code(fault).exit_status(),
+            Self::Kek(_) => code::WRONG_KEK.exit_status(),
+            Self::Task { .. } => code::TASK_FAILED.exit_status(),
         }
     }
 }
@@ -265,8 +252,6 @@ mod tests {
     use mintmark_runtime::testing::disk::SimDisk;
 
     use super::*;
-
-    const DOCUMENT: &str = include_str!("../../../docs/errors.md");
 
     #[test]
     fn a_server_whose_state_differs_ends_with_a_code_of_its_own() {
@@ -313,21 +298,5 @@ mod tests {
         assert_eq!(full.exit_code(), 73);
         let other = directory(io::ErrorKind::PermissionDenied);
         assert!(other.to_string().starts_with("MM-1002: "), "{other}");
-    }
-
-    #[test]
-    fn exit_codes_are_the_documented_ones() {
-        for code in code::ALL
-            .iter()
-            .take_while(|code| **code < code::UNAUTHENTICATED)
-        {
-            let row = format!("| {code} |");
-            let line = DOCUMENT
-                .lines()
-                .find(|line| line.starts_with(&row))
-                .unwrap_or_default();
-            let exit = format!("({})", exit_code(*code));
-            assert!(line.contains(&exit), "{line} lacks {exit}");
-        }
     }
 }

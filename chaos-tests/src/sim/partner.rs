@@ -13,8 +13,8 @@ use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::federation::{
     BundleEndpoint, EndpointProfile, EndpointUrl, next_fetch_delay,
 };
-use mintmark_identity::partner_bundle::is_trust_problem;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::legacy_messages::is_trust_problem;
 use mintmark_runtime::error_text::describe_with_causes;
 
 use super::world::SharedWorld;

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use crate::processes::error_codes::{root, rows, sources, test_part};
+use crate::processes::error_codes::{root, sources, test_part};
 
 /// The text in quotes at the beginning.
 fn quoted(text: &str) -> Option<&str> {
@@ -64,11 +64,12 @@ fn every_advice_is_followed_by_a_test_or_says_why_not() {
     let sources = sources();
     let mut advised = findings(&sources);
     assert!(advised.len() > 30, "{advised:?}");
-    let with_command = rows().into_iter().filter(|(_, row)| {
-        let advice = row.rsplit(" | ").next().unwrap();
-        advice.replace("`mintmark help ", "").contains("`mintmark ")
+    let with_command = mintmark_proto::code::definitions().filter(|row| {
+        row.advice
+            .replace("`mintmark help ", "")
+            .contains("`mintmark ")
     });
-    advised.extend(with_command.map(|(code, _)| code));
+    advised.extend(with_command.map(|row| row.code.to_string()));
 
     let register = Path::new("chaos-tests/slow/tests/advice/register.txt");
     let register = std::fs::read_to_string(root().join(register)).unwrap();

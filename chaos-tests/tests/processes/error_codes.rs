@@ -15,6 +15,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use mintmark_proto::code::{self, Code};
+
 /// Codes that no test produces, and why.
 const NOT_PRODUCED: [(&str, &str); 14] = [
     ("MM-3438", "key generation would have to fail"),
@@ -66,8 +68,9 @@ const NOT_PRODUCED: [(&str, &str); 14] = [
     ),
 ];
 
-/// Sources whose tests make codes up: this one, the text of failures as such, and a stand-in for servers.
-const MADE_UP: [&str; 3] = [
+/// Sources whose tests make codes up: this one, a server's report, the text of failures as such, and a stand-in for servers.
+const MADE_UP: [&str; 4] = [
+    "cli/doctor/src/checks/backups.rs",
     "chaos-tests/tests/processes/error_codes.rs",
     "client/src/failure.rs",
     "node-agent/tests/agent/fake_server.rs",
@@ -75,17 +78,6 @@ const MADE_UP: [&str; 3] = [
 
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-/// The rows of the page: each code and its description.
-pub fn rows() -> Vec<(String, String)> {
-    let page = std::fs::read_to_string(root().join("docs/errors.md")).unwrap();
-    let row = |line: &str| {
-        let rest = line.strip_prefix("| MM-")?;
-        let (number, what) = rest.split_once(" | ")?;
-        Some((format!("MM-{number}"), what.to_owned()))
-    };
-    page.lines().filter_map(row).collect()
 }
 
 /// Every Rust source of the members, with its path below the root.
@@ -128,59 +120,34 @@ pub fn test_part<'s>(path: &Path, text: &'s str) -> &'s str {
     text.find("#[cfg(test)]").map_or("", |at| &text[at..])
 }
 
-/// Maps each `code::NAME` constant of a daemon's crate to its value.
-fn constants(sources: &[(PathBuf, String)]) -> BTreeMap<(&'static str, String), String> {
-    let mut found = BTreeMap::new();
-    for (path, text) in sources {
-        if !path.ends_with("src/code.rs") {
-            continue;
-        }
-        let of = daemon_of(path);
-        for line in text.lines() {
-            let defined = line
-                .trim()
-                .strip_suffix(';')
-                .and_then(|l| l.split_once(" = "));
-            let Some((name, number)) = defined else {
-                continue;
-            };
-            if let Ok(number) = number.parse::<u16>() {
-                let code = format!("MM-{number:04}");
-                found.insert((of, name.to_owned()), code);
-            }
-        }
-    }
-    found
+const TABLE: &str = "proto/src/code/table.rs";
+
+/// Maps the name of each constant in the table to its code.
+fn constants() -> BTreeMap<String, Code> {
+    let table = std::fs::read_to_string(root().join(TABLE)).unwrap();
+    let constant = |line: &str| {
+        let (name, rest) = line.trim().split_once(" = ")?;
+        Some((name.to_owned(), Code::find(&format!("MM-{rest}"))?))
+    };
+    table.lines().filter_map(constant).collect()
 }
 
-/// Whose codes `code::` names in this source. The server's codes are in `mintmark-proto`, for all other crates.
-fn daemon_of(path: &Path) -> &'static str {
-    if path.starts_with("node-agent") {
-        "agent"
-    } else {
-        "server"
-    }
+fn lines_without_comments(text: &str) -> impl Iterator<Item = &str> {
+    text.lines()
+        .filter(|line| !line.trim_start().starts_with("//"))
 }
 
-/// The codes that the tests of all sources name.
-fn produced(sources: &[(PathBuf, String)]) -> BTreeSet<String> {
-    let constants = constants(sources);
-    assert!(constants.len() > 60, "the constants were found");
+/// Returns the codes that the sources name, as text or by their constants.
+fn named_codes<'s>(sources: impl Iterator<Item = &'s str>) -> BTreeSet<Code> {
+    let constants = constants();
     let mut found = BTreeSet::new();
-    for (path, text) in sources {
-        for line in test_part(path, text).lines() {
-            let line = line.split("//").next().unwrap_or_default();
-            for (at, _) in line.match_indices("MM-") {
-                let code = line.get(at..at + 7).unwrap_or_default();
-                found.insert(code.to_owned());
-            }
-            for (at, _) in line.match_indices("code::") {
-                let name: String = line[at + 6..]
-                    .chars()
-                    .take_while(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || *c == '_')
-                    .collect();
-                found.extend(constants.get(&(daemon_of(path), name)).cloned());
-            }
+    for line in sources.flat_map(lines_without_comments) {
+        found.extend(Code::find_all(line));
+        for rest in line.split("code::").skip(1) {
+            let name = rest
+                .split(|c: char| !c.is_alphanumeric() && c != '_')
+                .next();
+            found.extend(name.and_then(|name| constants.get(name)).copied());
         }
     }
     found
@@ -189,75 +156,37 @@ fn produced(sources: &[(PathBuf, String)]) -> BTreeSet<String> {
 #[test]
 fn every_code_is_produced_by_a_test_or_says_why_it_is_not() {
     let sources = sources();
-    let produced = produced(&sources);
-    let excused: BTreeMap<&str, &str> = NOT_PRODUCED.into();
-    assert_eq!(excused.len(), NOT_PRODUCED.len());
-    let rows = rows();
-    assert!(rows.len() > 130, "the page was read");
-    let missing: Vec<&str> = rows
-        .iter()
-        .map(|(code, _)| code.as_str())
-        .filter(|code| !produced.contains(*code) && !excused.contains_key(code))
-        .collect();
-    assert_eq!(missing, Vec::<&str>::new(), "no test produces these codes");
-    for (code, why) in excused {
-        assert!(rows.iter().any(|(row, _)| row == code), "{code} is no code");
-        assert!(
-            !produced.contains(code),
-            "{code} is produced: excuse it no more"
-        );
-        assert!(why.len() > 20, "{code}: say why");
-    }
-}
-
-/// Name and number of the command line's exit codes.
-fn exits(sources: &[(PathBuf, String)]) -> BTreeMap<String, u8> {
-    let (_, text) = sources
-        .iter()
-        .find(|(path, _)| path.ends_with("client/src/failure.rs"))
-        .unwrap();
-    let number = |line: &str| {
-        let (name, number) = line.trim().strip_suffix(',')?.split_once(" = ")?;
-        Some((name.to_owned(), number.parse().ok()?))
-    };
-    text.lines().filter_map(number).collect()
+    let produced = named_codes(sources.iter().map(|(path, text)| test_part(path, text)));
+    let missing = code::definitions().filter(|row| !produced.contains(&row.code));
+    assert_eq!(
+        BTreeSet::from_iter(missing.map(|row| row.code.to_string())),
+        BTreeSet::from(NOT_PRODUCED.map(|(code, _)| code.to_owned())),
+        "NOT_PRODUCED must list exactly the codes that no test produces"
+    );
 }
 
 #[test]
-fn the_command_line_exits_with_the_documented_codes() {
-    let sources = sources();
-    let exits = exits(&sources);
-    assert_eq!(exits.len(), 8, "{exits:?}");
-    let rows: BTreeMap<String, String> = rows().into_iter().collect();
-    let mut compared = BTreeSet::new();
-    for (path, text) in &sources {
-        let is_client = ["cli", "client", "witness"]
+fn product_code_uses_every_code_and_only_by_its_constant() {
+    const TEST_PATHS: [&str; 5] = ["tests", "tests.rs", "chaos-tests", "benches", "mentions.rs"];
+    let mut sources = sources();
+    sources.retain(|(path, _)| {
+        let is_test = TEST_PATHS
             .iter()
-            .any(|top| path.starts_with(top));
-        if !is_client || path.starts_with("cli/tests") {
-            continue;
-        }
-        let program = text.split("#[cfg(test)]").next().unwrap_or_default();
-        for (at, _) in program.match_indices("\"MM-3") {
-            let code = &program[at + 1..at + 8];
-            // The exit code directly follows the error code, as in
-            // `Failure::new("MM-3001", Exit::Failure, …`.
-            let behind = program[at + 9..].trim_start_matches([',', ' ', '\n']);
-            let Some(rest) = behind.strip_prefix("Exit::") else {
-                continue;
-            };
-            let name: String = rest.chars().take_while(char::is_ascii_alphabetic).collect();
-            let exit = format!("({})", exits[&name]);
-            let row = rows
-                .get(code)
-                .unwrap_or_else(|| panic!("{code} is not on the page"));
-            assert!(
-                row.contains(&exit),
-                "{}: {code} exits with {exit}, the page says: {row}",
-                path.display()
-            );
-            compared.insert(code.to_owned());
-        }
+            .any(|name| path.iter().any(|part| part == *name));
+        !is_test && !path.ends_with(TABLE) && !path.ends_with("proto/src/code.rs")
+    });
+    for (path, text) in &mut sources {
+        text.truncate(text.find("mod tests {").unwrap_or(text.len()));
+        let literal = lines_without_comments(text).find(|line| line.contains("MM-"));
+        assert_eq!(
+            literal,
+            None,
+            "{}: use a constant of {TABLE}",
+            path.display()
+        );
     }
-    assert!(compared.len() > 50, "{compared:?}");
+    let used = named_codes(sources.iter().map(|(_, text)| text.as_str()));
+    for row in code::definitions() {
+        assert!(used.contains(&row.code), "{} is never raised", row.code);
+    }
 }

@@ -1,10 +1,11 @@
 //! Fetches trust bundles from a server.
 
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::pem;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::spire::bundle as wire;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::types;
@@ -39,7 +40,7 @@ pub fn from_wire(bundle: &types::Bundle) -> Result<Bundle, Failure> {
 
 pub fn unreadable_bundle(cause: &dyn std::error::Error) -> Failure {
     let what = "cannot parse the server's bundle";
-    Failure::new("MM-3301", Exit::Failure, what).with_cause(cause)
+    Failure::new(code::BUNDLE_UNREADABLE, what).with_cause(cause)
 }
 
 /// Encodes the X.509 authorities of a bundle as PEM.

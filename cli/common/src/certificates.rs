@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use mintmark_client::context::ClientContext;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_cloud::pkcs7;
 use mintmark_identity::pem;
 use mintmark_identity::svid::x509::Certificate;
 use mintmark_identity::text::decode_text;
+use mintmark_proto::code;
 use rustls_pki_types::CertificateDer;
 
 /// First byte of a DER certificate, which distinguishes it from PEM.
@@ -29,8 +30,7 @@ pub fn parse_certificates(
 ) -> Result<Vec<CertificateDer<'static>>, Failure> {
     let wrong = |why: String| {
         Failure::new(
-            "MM-3420",
-            Exit::Usage,
+            code::NO_CERTIFICATE,
             format!("{} contains no valid certificate", file.display()),
         )
         .with_reason(why)

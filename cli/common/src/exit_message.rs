@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use mintmark_proto::code::Code;
 use mintmark_runtime::disk::Disk;
 
 /// Number of trailing log lines to search for an error.
@@ -18,4 +19,9 @@ pub fn read_exit_message(log: &Path, disk: &dyn Disk) -> String {
     last.get(error.unwrap_or(0)..)
         .unwrap_or_default()
         .join("\n")
+}
+
+/// Returns the code of the error that an exit message starts with.
+pub fn final_error_code(exit_message: &str) -> Option<Code> {
+    Code::parse(exit_message.strip_prefix("error[")?.split_once(']')?.0)
 }

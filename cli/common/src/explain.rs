@@ -10,6 +10,7 @@ use mintmark_client::context::ClientContext;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::agentadmin::v1 as agent;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
 use mintmark_proto::mintmark::agentadmin::v1::explain_request::Target;
@@ -86,15 +87,10 @@ pub fn explain<'a>(
         if let (ExplainSubject::Process(pid), Err(failure)) = (subject, &local)
             && failure.exit() == Exit::NotFound
         {
-            let failed = |what| Failure::new("MM-3017", Exit::NotFound, what);
-            return Err(match failure.reason() {
-                reason if reason.contains("is gone") => {
-                    failed(format!("process {pid} not found on the agent's node"))
-                }
-                reason => {
-                    failed(format!("the agent cannot inspect process {pid}")).with_reason(reason)
-                }
-            });
+            let what = format!("the agent cannot inspect process {pid}");
+            return Err(
+                Failure::new(code::CANNOT_INSPECT_PROCESS, what).with_reason(failure.reason())
+            );
         }
         // Only one of the two sources is required, since operators usually have access to a server and workload owners to
         // an agent.

@@ -6,8 +6,9 @@
 use std::io::IsTerminal as _;
 use std::path::Path;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_records::leaf::join_token_leaf_subject;
 use sha2::{Digest as _, Sha256};
 
@@ -67,7 +68,7 @@ fn only_word(text: &str) -> Result<String, Failure> {
 }
 
 fn missing(what: &str) -> Failure {
-    Failure::new("MM-3657", Exit::Usage, what).with_next_step(MISSING_TOKEN_HINT)
+    Failure::new(code::NO_JOIN_TOKEN, what).with_next_step(MISSING_TOKEN_HINT)
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use clap::Args;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
 
@@ -37,7 +38,7 @@ impl Kubectl {
     pub async fn get<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T, Failure> {
         let failed = |why: String| {
             let what = "kubectl failed to query the cluster";
-            Failure::new("MM-3022", Exit::Unavailable, what).with_reason(why)
+            Failure::new(code::KUBECTL_FAILED, what).with_reason(why)
         };
         let mut command = self.command();
         command.arg("get").args(arguments).args(["-o", "json"]);

@@ -13,8 +13,9 @@ use std::os::fd::AsFd as _;
 
 use anstyle::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::{is_terminal_control, print_note, print_styled_note, visible};
+use mintmark_proto::code;
 use serde::Serialize;
 use terminal_size::terminal_size_of;
 use tokio::io::Interest;
@@ -339,8 +340,7 @@ fn trimmed(table: &Table) -> String {
 
 fn unprintable(error: &dyn std::error::Error) -> Failure {
     Failure::new(
-        "MM-3002",
-        Exit::Failure,
+        code::ENCODING_FAILED,
         "cannot serialize the result in this format",
     )
     .with_cause(error)
@@ -350,7 +350,7 @@ fn unwritable(error: &std::io::Error) -> Failure {
     if error.kind() == std::io::ErrorKind::BrokenPipe {
         return Failure::output_closed();
     }
-    Failure::new("MM-3001", Exit::Failure, "cannot write the output")
+    Failure::new(code::OUTPUT_FAILED, "cannot write the output")
         .with_cause(error)
         .with_next_step("is the disk full?")
 }

@@ -1,7 +1,8 @@
 //! The parts of `list`, `show` and `update` that all resources share: finding an item by its ID or name, and printing
 //! it with the names of the objects that it refers to.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 
 use crate::context::Context;
 use crate::names::Names;
@@ -29,7 +30,7 @@ fn find(records: Vec<Record>, input: &str, resource: &str) -> Result<Record, Fai
 
 pub fn not_found(input: &str, resource: &str) -> Failure {
     let message = format!("{resource} `{input}` was not found");
-    Failure::new("MM-3955", Exit::NotFound, message)
+    Failure::new(code::ITEM_NOT_FOUND, message)
         .with_next_step(format!("find it with `mintmark {resource} list`"))
 }
 
@@ -37,7 +38,7 @@ pub fn not_found(input: &str, resource: &str) -> Failure {
 /// usage error.
 pub fn invalid_id(input: &str, resource: &str) -> Failure {
     let message = format!("`{input}` is not a valid ID, and matches no {resource}");
-    Failure::new("MM-3004", Exit::Usage, message)
+    Failure::new(code::USAGE, message)
         .with_next_step(format!("find it with `mintmark {resource} list`"))
 }
 
@@ -102,7 +103,7 @@ mod tests {
                 record! { "id": id => column("ID"); "name": name => column("NAME"), lookup_name }
             });
             let found = find(records.to_vec(), input, "key");
-            found.map(|one| one.id()).map_err(|e| e.code().to_owned())
+            found.map(|one| one.id()).map_err(|e| e.code().to_string())
         };
         for input in ["ci", a.as_str(), "aaaa", "…aaaaaaaa"] {
             assert_eq!(found(input).as_ref(), Ok(&a), "{input}");

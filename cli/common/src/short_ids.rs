@@ -4,7 +4,8 @@
 //! Only generated IDs can be matched partially. A user-chosen ID such as `web` must be given in full, so that a
 //! repeated command does not match `web-2` after `web` has been deleted.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 
 use crate::names::AGENT_PREFIX;
 use crate::summary::summarize;
@@ -79,7 +80,7 @@ pub fn resolve_unique_id(input: &str, candidates: &[&str]) -> Result<String, Fai
         several if several.contains(&input) => Ok(input.to_owned()),
         several => {
             let what = format!("`{input}` is ambiguous: it matches {} IDs", several.len());
-            Err(Failure::new("MM-3210", Exit::Usage, what)
+            Err(Failure::new(code::AMBIGUOUS_ID, what)
                 .with_reason(summarize(several, "\n"))
                 .with_next_step("specify the full ID"))
         }

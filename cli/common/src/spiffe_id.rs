@@ -1,7 +1,8 @@
 //! Converts SPIFFE IDs between their text form and SPIRE's API representation.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::spire::types;
 use mintmark_runtime::config::closest_word;
 
@@ -11,8 +12,7 @@ use crate::agent_presence::strip_trust_domain;
 pub fn spiffe_id_to_wire(field: &str, text: &str) -> Result<types::Spiffeid, Failure> {
     let parsed: SpiffeId = text.parse().map_err(|e| {
         Failure::new(
-            "MM-3203",
-            Exit::Usage,
+            code::SPIFFE_ID_INVALID,
             format!("{field} is not a valid SPIFFE ID: `{text}`"),
         )
         .with_cause(&e)

@@ -3,13 +3,14 @@
 use maud::{Markup, html};
 use mintmark_cli_common::agent_status::AgentStatus;
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_html::chart::share_bar;
 use mintmark_html::components::Tone;
 use mintmark_html::relative_time::format_relative_time;
 use mintmark_html::table::{Cell, Table};
 use mintmark_html::text::{LengthLimit, count, format_number};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1::{
     AgentSight, AgentState, FindAgentsRequest, FindAgentsResponse, FindEntriesRequest, FoundAgent,
 };
@@ -203,8 +204,7 @@ pub async fn show_agent(
     let (id, consistency) = (query.get("id").trim(), connection.consistency);
     let not_found = || {
         Failure::new(
-            "MM-3010",
-            Exit::NotFound,
+            code::RPC_NOT_FOUND,
             format!("no agent visible to you has the ID {id:?}"),
         )
         .with_next_step("the audit log shows whether the agent was deleted")

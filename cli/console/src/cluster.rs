@@ -33,16 +33,12 @@ pub fn cluster_client(channel: &Channel) -> ClusterClient<Channel> {
 
 /// Adds an explanation to the error when a server does not implement a query introduced in release 0.4.
 pub fn explain_old_server(failure: Failure) -> Failure {
-    match failure.reason() == tonic::Code::Unimplemented.description() {
-        true => failure
-            .with_reason(OLD_SERVER)
-            .with_next_step("upgrade the servers"),
-        false => failure,
+    if !failure.is_unknown_method() {
+        return failure;
     }
-}
-
-pub fn is_old_server(failure: &Failure) -> bool {
-    failure.reason() == OLD_SERVER
+    failure
+        .with_reason(OLD_SERVER)
+        .with_next_step("upgrade the servers")
 }
 
 pub async fn fetch_status(channel: &Channel) -> Result<Status, Failure> {

@@ -9,7 +9,6 @@ use mintmark_html::components::{facts, logo, prose};
 use mintmark_html::text::LengthLimit::{Name, Sentence};
 use mintmark_identity::clock::Timestamp;
 
-use super::cluster::is_old_server;
 use super::navigation::{render_breadcrumb, render_menu};
 use super::operator::Operator;
 use super::page_content::{Field, Input, PageContent, Query, page_url};
@@ -150,7 +149,7 @@ impl Page<'_> {
 
 pub fn render_failure(failure: &Failure) -> Markup {
     // An older server version is not treated as an error.
-    let tone = if is_old_server(failure) {
+    let tone = if failure.is_unknown_method() {
         "neutral"
     } else {
         "bad"
@@ -160,7 +159,7 @@ pub fn render_failure(failure: &Failure) -> Markup {
             p { strong { (prose(failure.message())) } }
             @if !failure.reason().is_empty() { p { (prose(failure.reason())) } }
             @if let Some(next) = failure.next_step() { p { (prose(next)) } }
-            small { (failure.code()) }
+            small { (failure.code().to_string()) }
         }
     }
 }
@@ -184,6 +183,7 @@ pub fn render_access_denied() -> String {
 #[cfg(test)]
 mod tests {
     use mintmark_html::table::{Cell, Table};
+    use mintmark_proto::code;
 
     use super::*;
 
@@ -221,7 +221,7 @@ mod tests {
             links: vec![("Next", page_url("identities", &[("text", evil)]))],
             command: evil.to_owned(),
         };
-        let failure = Failure::new("MM-3021", Exit::Unavailable, evil)
+        let failure = Failure::new(code::SOCKET_UNREACHABLE, evil)
             .with_reason(evil)
             .with_next_step(evil);
         for html in [render(evil, Ok(answer)), render(evil, Err(failure))] {

@@ -4,10 +4,11 @@
 //! the console displays those values, so a single filter may expand to several searches.
 
 use mintmark_cli_common::time_format::DateOrAge;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_events::action::is_action_pattern;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::{OPERATOR_PREFIX, SpiffeId};
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::SearchRequest;
 use mintmark_records::leaf::DECISION_DENIED;
 use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial};
@@ -62,7 +63,7 @@ impl Directory {
                 "{text:?} is part of the names of {} operators",
                 partial.len()
             );
-            let failure = Failure::new("MM-3015", Exit::Usage, what);
+            let failure = Failure::new(code::RPC_INVALID, what);
             return Err(failure.with_next_step("enter more of the name"));
         }
         Ok(partial)
@@ -133,7 +134,7 @@ impl Directory {
         if until_ms != 0 && until_ms < since_ms {
             let [since, until] = [since_ms, until_ms].map(Timestamp::from_unix_millis);
             let what = format!("{until} is not after {since}");
-            let failure = Failure::new("MM-3532", Exit::Usage, what);
+            let failure = Failure::new(code::TIME_RANGE_INVALID, what);
             return Err(failure.with_next_step("swap the values of From and Until"));
         }
         let actions = match query.get("issued") {
@@ -176,7 +177,7 @@ fn parse_time(text: &str, now: Timestamp) -> Result<i64, Failure> {
         "" => Ok(0),
         text => match text.parse::<DateOrAge>() {
             Ok(time) => Ok(time.resolve(now).unix_millis().max(1)),
-            Err(problem) => Err(Failure::new("MM-3015", Exit::Usage, problem)
+            Err(problem) => Err(Failure::new(code::RPC_INVALID, problem)
                 .with_next_step("correct the time, or leave the field empty")),
         },
     }

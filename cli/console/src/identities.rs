@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_cli_common::agent_presence::fetch_agent_presence;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_html::components::Tone;
 use mintmark_html::table::{Cell, Table};
 use mintmark_html::text::{count, format_number};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::{Gap, Leaf, SearchRequest};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
@@ -99,7 +100,7 @@ pub async fn show_identity(
     let id = SpiffeId::parse(id).map_err(|e| {
         let what = format!("{id:?} is not a SPIFFE ID");
         let next = "search for part of the ID above, then select a result";
-        let failure = Failure::new("MM-3015", Exit::Usage, what);
+        let failure = Failure::new(code::RPC_INVALID, what);
         failure.with_cause(&e).with_next_step(next)
     })?;
     let id = id.as_str();

@@ -3,10 +3,11 @@
 //! The proof is verified here in the same way as its recipient will verify it.
 
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_events::document::LeafDocument;
 use mintmark_html::table::{Cell, Table};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_records::erased::{is_erased, stored_hash};
 use mintmark_records::leaf::DECISION_DENIED;
@@ -150,7 +151,7 @@ pub async fn leaf_proof(
 fn missing(number: u64) -> Failure {
     let what = format!("audit event {number} does not exist or is not visible to you");
     let next = "run `mintmark audit list` to see the events that are visible to you";
-    Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next)
+    Failure::new(code::LOG_MISSING, what).with_next_step(next)
 }
 
 async fn read_leaf(
@@ -207,7 +208,7 @@ async fn prove(
         .map(|hash| Hash::try_from(hash.as_slice()));
     let broken = |cause: &dyn std::error::Error| {
         let what = format!("the inclusion proof of audit event {number} is invalid");
-        Failure::new("MM-3501", Exit::Unhealthy, what).with_cause(cause)
+        Failure::new(code::LOG_INVALID, what).with_cause(cause)
     };
     let proof = OfflineProof {
         extra: bytes.to_vec(),

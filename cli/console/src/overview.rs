@@ -295,6 +295,8 @@ pub async fn matching_tables(
 
 #[cfg(test)]
 mod tests {
+    use mintmark_proto::code;
+
     use super::*;
 
     #[test]
@@ -304,7 +306,10 @@ mod tests {
                 .render(loaded, &Query::default())
                 .into_string()
         };
-        let failed = |exit| Some(Err(Failure::new("MM-3012", exit, "cannot get the status")));
+        let failed = |exit| {
+            let failure = Failure::new(code::RPC_UNAVAILABLE, "cannot get the status");
+            Some(Err(failure.with_exit(exit)))
+        };
         assert!(render(failed(Exit::Denied)).contains("Your role does not allow"));
         assert!(render(failed(Exit::Unavailable)).contains("Cannot get the status"));
         assert!(render(None).contains("href=\"panel?name=servers"));

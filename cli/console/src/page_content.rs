@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use maud::Markup;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_html::table::{Cell, Table};
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use serde::Deserialize;
 
 /// The query parameters of a request.
@@ -40,7 +41,7 @@ impl Query {
         number.parse().map_err(|_| {
             let what = format!("{number:?} is not a valid audit event index");
             let next = "enter the number of an event in the audit log, such as 12";
-            Failure::new("MM-3015", Exit::Usage, what).with_next_step(next)
+            Failure::new(code::RPC_INVALID, what).with_next_step(next)
         })
     }
 }

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use mintmark_cli_common::kubectl::Kubectl;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::selector::Selector;
 use mintmark_k8s::pod::{ContainerStatus, Pod};
 use mintmark_k8s::selectors::{SELECTOR_KIND, to_selectors};
+use mintmark_proto::code;
 
 const KUBECTL_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -54,7 +55,7 @@ impl<'a> PodName<'a> {
                 "kubectl did not respond within {} s",
                 KUBECTL_WAIT_MAX.as_secs()
             );
-            Err(Failure::new("MM-3022", Exit::Unavailable, what))
+            Err(Failure::new(code::KUBECTL_FAILED, what))
         });
         let pod = pod.map_err(|failure| {
             let get = arguments.join(" ");
@@ -78,7 +79,7 @@ fn describe_container(pod: &Pod, name: Option<&str>) -> Result<PodContainer, Fai
     let Some(name) = name else {
         let what = format!("the pod {} has no such container", pod.metadata.name);
         let next = format!("choose one: {}", names.join(", "));
-        return Err(Failure::new("MM-3023", Exit::NotFound, what).with_next_step(next));
+        return Err(Failure::new(code::POD_NOT_FOUND, what).with_next_step(next));
     };
     let not_started = ContainerStatus {
         name: name.to_owned(),

@@ -3,11 +3,12 @@
 use mintmark_cli_common::explain::{ExplainSubject, Explanation, RegisteredEntry, explain};
 use mintmark_cli_common::selector_typos;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_html::components::Tone;
 use mintmark_html::table::{Cell, Table};
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1::{
     AgentSight, AgentState, FindAgentsRequest, FindEntriesRequest, FoundAgent,
 };
@@ -176,7 +177,7 @@ fn parse_subject(text: &str) -> Result<ExplainSubject, Failure> {
             "{:?} is not a process ID, pod, selector or SPIFFE ID",
             text.trim()
         );
-        Failure::new("MM-3015", Exit::Usage, what)
+        Failure::new(code::RPC_INVALID, what)
             .with_reason(why)
             .with_next_step("enter a process ID such as 4711, a pod as namespace/name, selectors such as k8s:ns:shop, or a SPIFFE ID")
     };

@@ -20,6 +20,7 @@ use mintmark_client::installation::{DaemonPaths, Installation};
 use mintmark_client::notice::print_note;
 use mintmark_identity::node_attestors::{AttestorInfo, AttestorKind};
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
 use mintmark_proto::mintmark::agentadmin::v1::{GetStatusRequest, Status};
 use mintmark_runtime::config::parse_file_content;
@@ -181,12 +182,12 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
     let file = paths.config.as_path();
     let config = node_agent::config::load(&*context.host.disk, file).map_err(|error| {
         let error = node_agent::RunError::from(error);
-        Failure::from_daemon_error("MM-3016", &error).with_exit(Exit::Usage)
+        Failure::from_daemon_error(code::DAEMON_FAILED, &error).with_exit(Exit::Usage)
     })?;
     let (path, there) = (file.display(), config.trust_domain.to_string());
     if there != args.trust_domain {
         let what = format!("{path} already exists, for an agent of {there}");
-        return Err(Failure::new("MM-3514", Exit::Conflict, what)
+        return Err(Failure::new(code::ALREADY_CONFIGURED, what)
             .with_reason("nothing was changed")
             .with_next_step("to start over, move or delete the file"));
     }
@@ -196,7 +197,7 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
     };
     if args.method().is_some_and(|method| method != configured) {
         let what = format!("{path} already exists, for an agent that attests with {configured}");
-        return Err(Failure::new("MM-3514", Exit::Conflict, what)
+        return Err(Failure::new(code::ALREADY_CONFIGURED, what)
             .with_reason("nothing was changed")
             .with_next_step("to start over, move or delete the file"));
     }
@@ -232,7 +233,7 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
     if socket.await.is_ok() {
         let what = "the agent is running, and its configuration pins a different trust-domain key";
         let stop = DaemonRole::Agent.stop_command(file);
-        return Err(Failure::new("MM-3514", Exit::Conflict, what)
+        return Err(Failure::new(code::ALREADY_CONFIGURED, what)
             .with_reason("nothing was changed")
             .with_next_step(format!(
                 "if the key was replaced: {stop}, then rerun the command"
@@ -279,7 +280,7 @@ fn check_options_match(args: &InitArgs, file: &Path, context: &Context) -> Resul
         "{} already exists with different attestor settings",
         file.display()
     );
-    Err(Failure::new("MM-3514", Exit::Conflict, what)
+    Err(Failure::new(code::ALREADY_CONFIGURED, what)
         .with_reason(format!("{}; nothing was changed", differences.join("; ")))
         .with_next_step("edit the file, or move it and rerun the command; then restart the agent if it is running"))
 }
@@ -292,7 +293,7 @@ fn write(
 ) -> Result<(), Failure> {
     let trust_domain = TrustDomain::from_id_or_name(&args.trust_domain).map_err(|e| {
         let what = format!("invalid --trust-domain {:?}", args.trust_domain);
-        Failure::new("MM-3516", Exit::Usage, what).with_cause(&e)
+        Failure::new(code::SETTING_INVALID, what).with_cause(&e)
     })?;
     let servers = args.servers.iter();
     let servers = servers.map(|one| {
@@ -318,7 +319,7 @@ fn write(
         let text = toml::to_string(&file).unwrap_or_default();
         node_agent::config::parse(text.as_bytes(), &paths.config).map_err(|error| {
             let what = "the arguments do not form a valid configuration";
-            Failure::new("MM-3516", Exit::Usage, what).with_cause(&error)
+            Failure::new(code::SETTING_INVALID, what).with_cause(&error)
         })?;
     }
     write_config(&file, paths, context)

@@ -14,6 +14,7 @@ use mintmark_client::context::decode_text;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_doctor::finding::{Finding, Severity};
+use mintmark_proto::code;
 use mintmark_runtime::config::{ConfigError, ConfigFormat, parse};
 use mintmark_runtime::telemetry::check_filter;
 use mintmark_svid_files::export;
@@ -31,8 +32,6 @@ use crate::credential_disk::with_credentials;
 
 /// A configuration key that every daemon rejects as unknown.
 const UNKNOWN_KEY_LINE: &str = "no_such_key = 1";
-/// Fallback error code for daemon errors that do not have their own.
-const DAEMON_FAILED: &str = "MM-3016";
 
 /// Subcommands of `mintmark config`.
 #[derive(Debug, Subcommand)]
@@ -130,7 +129,7 @@ fn report(
         return Ok(());
     }
     let what = format!("the {kind} cannot run with {}", file.display());
-    Err(Failure::new("MM-3910", Exit::Usage, what)
+    Err(Failure::new(code::CONFIG_FINDINGS, what)
         .with_reason(critical.join("\n"))
         .with_next_step("apply the `fix` for each critical finding, then check again"))
 }
@@ -243,7 +242,7 @@ async fn check_agent(
 
 /// Reports an error as the daemon would.
 fn refused(error: &dyn std::error::Error) -> Failure {
-    Failure::from_daemon_error(DAEMON_FAILED, error).with_exit(Exit::Usage)
+    Failure::from_daemon_error(code::DAEMON_FAILED, error).with_exit(Exit::Usage)
 }
 
 /// Determines which daemon a configuration file is for.
@@ -290,7 +289,7 @@ fn kind_of(
                 "cannot determine whether {} configures a server or an agent",
                 path.display()
             );
-            Err(Failure::new("MM-3521", Exit::Usage, what)
+            Err(Failure::new(code::CONFIG_KIND_UNKNOWN, what)
                 .with_reason("it has no server-specific or agent-specific key")
                 .with_next_step("specify --kind server or --kind agent"))
         }

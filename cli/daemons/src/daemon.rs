@@ -9,16 +9,14 @@ use std::sync::Arc;
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_client::LocalBoxFuture;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_runtime::daemon::{ParentProcess, log_format_from_file};
 use mintmark_runtime::disk::STALL_TIMEOUT;
 use mintmark_runtime::telemetry::LogFormat;
 
 use crate::root_certificate::{self, RootCertificateArgs};
-
-/// Fallback error code for daemon errors that do not have their own.
-const DAEMON_FAILED: &str = "MM-3016";
 
 /// Subcommands of `mintmark server`.
 #[derive(Debug, Subcommand)]
@@ -64,12 +62,12 @@ impl RunArgs {
         let parent = ParentProcess::from_stdin();
         parent
             .map(Some)
-            .map_err(|error| Failure::new("MM-3112", Exit::Usage, problem).with_cause(&error))
+            .map_err(|error| Failure::new(code::STDIN_NOT_PIPE, problem).with_cause(&error))
     }
 
     /// Prints an error and its causes in the daemon's log format, and returns the exit code.
     async fn report_fatal(self, error: &dyn Error, exit: u8, context: &Context) -> u8 {
-        let failure = Failure::from_daemon_error(DAEMON_FAILED, error);
+        let failure = Failure::from_daemon_error(code::DAEMON_FAILED, error);
         let (disk, now) = (Arc::clone(&context.host.disk), context.now());
         let print = move || match log_format_from_file(&*disk, &self.config) {
             LogFormat::Text => print_note(&failure.to_string()),

@@ -24,9 +24,10 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::OutputFormat;
 use mintmark_client::LocalBoxFuture;
 use mintmark_client::dev_endpoints::{Endpoints, ServerEndpoint};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::entropy::draw_bytes;
+use mintmark_proto::code;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use mintmark_svid_files::child::{Outcome, Supervisor};
@@ -198,7 +199,7 @@ async fn start(
 /// Builds the startup timeout error, including what the cluster is waiting for if known.
 fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     let what = "the cluster did not issue an SVID";
-    let failure = Failure::new("MM-3120", Exit::Timeout, what);
+    let failure = Failure::new(code::DEV_TIMEOUT, what);
     let limit = format!("not within {} s", START_TIMEOUT.as_secs());
     match running.awaited_external_servers() {
         Some(missing) => failure.with_reason(format!("{limit}: {missing}")).with_next_step(
@@ -318,7 +319,7 @@ async fn plan(
 
 fn held(path: &Path) -> Failure {
     let what = format!("cannot use {}", path.display());
-    Failure::new("MM-3100", Exit::Failure, what)
+    Failure::new(code::DEV_DIR_UNUSABLE, what)
         .with_reason("another `mintmark dev` is using it")
         .with_next_step("stop it first, or choose another directory with --dir")
 }

@@ -15,9 +15,10 @@ use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::join_token;
 use mintmark_cli_common::output::print_error;
 use mintmark_client::LocalBoxFuture;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::installation::{DaemonPaths, Installation};
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 
 use self::answers::InitAnswers;
 use self::report::InitReport;
@@ -111,7 +112,7 @@ async fn in_foreground(report: &InitReport<'_>, paths: &DaemonPaths) -> Result<u
     let socket = &paths.admin_socket;
     if context.host.network.connect_unix(socket).await.is_ok() {
         let what = format!("the server is already running at {}", socket.display());
-        return Err(Failure::new("MM-3514", Exit::Conflict, what)
+        return Err(Failure::new(code::ALREADY_CONFIGURED, what)
             .with_next_step("stop it first, or omit --foreground"));
     }
     let run = ServerCommand::Run(RunArgs::new(paths.config.clone()));

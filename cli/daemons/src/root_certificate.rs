@@ -14,12 +14,12 @@ use mintmark_cli_common::record;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::pem;
 use mintmark_identity::validity::{CA_TTL_MAX, DEFAULT_CA_TTL, Validity};
+use mintmark_proto::code;
 use mintmark_runtime::config::DurationText;
 use mintmark_signer::authority::upstream::UpstreamError;
 
 use crate::credential_disk::with_credentials;
 
-const FAILED: &str = "MM-3811";
 const MODE_PUBLIC: u32 = 0o644;
 
 /// Arguments of `mintmark server root-certificate`.
@@ -48,7 +48,8 @@ pub async fn run(args: &RootCertificateArgs, context: &Context) -> Result<(), Fa
     let context = &*with_credentials(context);
     let host = &context.host;
     let invalid = |error: LoadError| {
-        Failure::from_daemon_error("MM-1001", &StartError::from(error)).with_exit(Exit::Usage)
+        Failure::from_daemon_error(code::CONFIG_INVALID, &StartError::from(error))
+            .with_exit(Exit::Usage)
     };
     let config = ca_server::app::load_file(host, &args.config).map_err(invalid)?;
     let raw = load_raw(&*host.disk, &args.config);
@@ -61,13 +62,14 @@ pub async fn run(args: &RootCertificateArgs, context: &Context) -> Result<(), Fa
             "{} has no `upstream.key_service` section",
             args.config.display()
         );
-        return Err(Failure::new(FAILED, Exit::Usage, what)
+        return Err(Failure::new(code::ROOT_NOT_CREATED, what)
+            .with_exit(Exit::Usage)
             .with_next_step("add it as described in `mintmark help guides/root-in-hsm`"));
     };
     let file = args.csr.as_deref().unwrap_or(&certificate);
     refuse_to_overwrite(file, context)?;
     let failed = |error: UpstreamError| {
-        Failure::new(FAILED, Exit::Failure, "cannot certify the root key")
+        Failure::new(code::ROOT_NOT_CREATED, "cannot certify the root key")
             .with_reason(error.problem)
             .with_next_step("fix the reported problem, then run the command again")
     };
@@ -102,7 +104,7 @@ fn refuse_to_overwrite(file: &Path, context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     let what = format!("{} exists", file.display());
-    Err(Failure::new(FAILED, Exit::Conflict, what).with_next_step(
+    Err(Failure::new(code::ROOT_NOT_CREATED, what).with_exit(Exit::Conflict).with_next_step(
         "keep using it, or specify another file: see `mintmark help guides/root-in-hsm` to replace a root",
     ))
 }

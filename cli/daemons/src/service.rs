@@ -15,9 +15,10 @@ use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::exit_message::read_exit_message;
 use mintmark_cli_common::record;
 use mintmark_client::connect::socket_channel;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::installation::DaemonPaths;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::service_manager::is_booted_with_systemd;
 use tokio::time::Instant;
@@ -90,7 +91,7 @@ impl SetupArgs {
         }
         let what = "setting up a system daemon requires root";
         let next = "run the command with sudo, or specify a directory that you own with --dir";
-        Err(Failure::new("MM-3510", Exit::Denied, what).with_next_step(next))
+        Err(Failure::new(code::ROOT_REQUIRED, what).with_next_step(next))
     }
 }
 
@@ -230,7 +231,7 @@ impl<'a> StartingDaemon<'a> {
     fn spawn(&self) -> Result<Child, Failure> {
         let failed = |error: &std::io::Error| {
             let what = format!("cannot start the {}", self.role.name());
-            Failure::new("MM-3110", Exit::Failure, what).with_cause(error)
+            Failure::new(code::SPAWN_FAILED, what).with_cause(error)
         };
         let log = std::fs::OpenOptions::new()
             .create(true)
@@ -266,7 +267,7 @@ impl<'a> StartingDaemon<'a> {
                     "the {} is not ready after {ready_timeout}",
                     self.role.name()
                 );
-                return Err(Failure::new("MM-3512", Exit::Timeout, what)
+                return Err(Failure::new(code::DAEMON_NOT_READY, what)
                     .with_reason("it is still retrying")
                     .with_next_step(format!("see what it is waiting for: {}", self.log_line())));
             }
@@ -279,7 +280,7 @@ impl<'a> StartingDaemon<'a> {
     fn check(&mut self) -> Result<(), Failure> {
         let failed = |how: &str| {
             let what = format!("the {} exited{how}", self.role.name());
-            Failure::new("MM-3511", Exit::Failure, what)
+            Failure::new(code::DAEMON_EXITED, what)
         };
         match &mut self.runner {
             Runner::Systemd
@@ -332,7 +333,7 @@ fn check_program() -> Result<(), Failure> {
     let own = own.display();
     let what = format!("systemd cannot find {own}");
     Err(
-        Failure::new("MM-3513", Exit::Failure, what).with_next_step(format!(
+        Failure::new(code::SYSTEMD_FAILED, what).with_next_step(format!(
             "install -m 755 {own} /usr/local/bin/mintmark, then rerun the command with `mintmark`"
         )),
     )
@@ -341,13 +342,12 @@ fn check_program() -> Result<(), Failure> {
 fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     let what = || format!("systemctl {} failed", arguments.join(" "));
     let output = Command::new("systemctl").args(arguments).output();
-    let output =
-        output.map_err(|e| Failure::new("MM-3513", Exit::Failure, what()).with_cause(&e))?;
+    let output = output.map_err(|e| Failure::new(code::SYSTEMD_FAILED, what()).with_cause(&e))?;
     if output.status.success() {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(Failure::new("MM-3513", Exit::Failure, what()).with_reason(said.trim().to_owned()))
+    Err(Failure::new(code::SYSTEMD_FAILED, what()).with_reason(said.trim().to_owned()))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::secret::SecretBytes;
+use mintmark_proto::code;
 use mintmark_signer::kek::{KekError, KekSource, PassphraseSource, check_kek, trim_passphrase};
 
 use crate::checks::kek_services;
@@ -21,7 +22,8 @@ use crate::systemd_unit::{Credential, Unit};
 pub fn load_stopped_server_config(path: &Path, context: &Context) -> Result<Config, Failure> {
     let loaded = ca_server::app::load_file(&context.host, path);
     let config = loaded.map_err(|error| {
-        Failure::from_daemon_error("MM-1001", &StartError::from(error)).with_exit(Exit::Usage)
+        Failure::from_daemon_error(code::CONFIG_INVALID, &StartError::from(error))
+            .with_exit(Exit::Usage)
     })?;
     if kek_services::are_in_use(&config, &*context.host.disk) {
         return Ok(config);
@@ -82,7 +84,7 @@ pub fn give_files_to_service_user(
         disk.change_owner(folder, owner).map_err(|error| {
             let folder = folder.display();
             let what = format!("cannot change the owner of {folder} to the server's user");
-            Failure::new("MM-3416", Exit::Failure, what)
+            Failure::new(code::WRITE_FAILED, what)
                 .with_cause(&error)
                 .with_next_step(format!("chown -R {}:{} {folder}", owner.uid, owner.gid))
         })?;
@@ -99,7 +101,7 @@ fn find_kek(name: &str, context: &Context) -> Result<Credential, Failure> {
     let places: Vec<_> = places.iter().map(|one| one.file.display()).collect();
     let looked: Vec<String> = places.iter().map(ToString::to_string).collect();
     let what = format!("the credential {name}, which holds the key-encryption key, is missing");
-    Err(Failure::new("MM-3650", Exit::Failure, what)
+    Err(Failure::new(code::CREDENTIAL_UNREADABLE, what)
             .with_reason(format!("none of these files exists: {}", looked.join(", ")))
             .with_next_step(format!(
                 "restore this server's key. If you are restoring from a backup, you can create a new one: mkdir \
@@ -115,7 +117,7 @@ fn read_kek(
     let read = credential.read(name, &*context.host.disk);
     read.map(SecretBytes::from).map_err(|error| {
         let what = format!("cannot read the credential {}", credential.file.display());
-        let failure = Failure::new("MM-3650", Exit::Failure, what).with_cause(&error);
+        let failure = Failure::new(code::CREDENTIAL_UNREADABLE, what).with_cause(&error);
         failure.with_next_step(
             "run the command as root, on the machine that the credential was created for",
         )
@@ -135,7 +137,7 @@ fn check_credential(
     };
     let file = credential.file.display();
     let what = format!("{file} is not this server's key");
-    Err(Failure::new("MM-3651", Exit::Failure, what)
+    Err(Failure::new(code::WRONG_CREDENTIAL, what)
             .with_cause(&error)
             .with_next_step(format!(
                 "restore the server's original key to {file}. If the key is lost, this server's data cannot be \

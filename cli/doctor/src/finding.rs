@@ -8,7 +8,8 @@ use clap::ValueEnum;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::OutputFormat;
 use mintmark_cli_common::record;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use serde::Serialize;
 
 /// Findings that are the same on every server of a cluster.
@@ -268,7 +269,7 @@ pub fn report_findings(
                 "{count} of {} findings are at or above `{word}`",
                 findings.len()
             );
-            Err(Failure::new("MM-3520", Exit::Unhealthy, what))
+            Err(Failure::new(code::DOCTOR_FINDINGS, what))
         }
     }
 }

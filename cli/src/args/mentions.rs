@@ -160,7 +160,7 @@ fn words(rest: &str) -> Vec<String> {
             "{url}" => "https://partner.test".to_owned(),
             "SPIFFE_ID" => "spiffe://example.org/web".to_owned(),
             "{window}" => "7d".to_owned(),
-            "{code}" => "MM-1001".to_owned(),
+            "CODE" | "{code}" => "MM-1001".to_owned(),
             "rotate{kind}{keep_old}" => "rotate".to_owned(),
             "PAGE" => "pages".to_owned(),
             "ROLE" => "admin".to_owned(),
@@ -315,12 +315,9 @@ fn every_example_of_the_help_can_be_given_as_it_stands() {
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "tests")]
 fn every_command_that_an_error_advises_can_be_given_as_it_stands() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/errors.md");
-    let page = std::fs::read_to_string(page).unwrap();
-    let rows = page.lines().filter(|line| line.starts_with("| MM-"));
-    let advised = rows.flat_map(|row| mentions(row, row.rsplit(" | ").next().unwrap()));
+    let rows = mintmark_proto::code::definitions();
+    let advised = rows.flat_map(|row| mentions(&row.code.to_string(), row.advice));
     let faults: Vec<String> = advised.filter_map(|one| one.fault(true)).collect();
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }

@@ -30,6 +30,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::scope::Scope;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::signin::v1::WhoAmIRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 
@@ -198,7 +199,10 @@ async fn make_plan(mut files: Files, target: &Target<'_>, plan: &mut Plan) -> Re
         for (kind, planned) in sections {
             match planned {
                 // A section that the caller or the cluster cannot use does not hold back the others.
-                Err(failure) if failure.exit() == Exit::Denied || failure.code() == "MM-3832" => {
+                Err(failure)
+                    if failure.exit() == Exit::Denied
+                        || failure.code() == code::CHANGES_REJECTED =>
+                {
                     plan.reject(kind, Verb::Update, "", failure)
                 }
                 other => other?,
@@ -290,5 +294,5 @@ async fn warn_about_effects(changes: &[Change], target: &Target<'_>) {
 /// Builds the error for a file that cannot be applied.
 fn invalid(file: &str, reason: impl Into<String>) -> Failure {
     let what = format!("{file} is invalid, so nothing was applied");
-    Failure::new("MM-3830", Exit::Usage, what).with_reason(reason)
+    Failure::new(code::APPLY_FILE_INVALID, what).with_reason(reason)
 }

@@ -15,7 +15,7 @@ use mintmark_cli_common::short_ids::is_long;
 use mintmark_cli_common::{browser, record};
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::remote::callback::BrowserCallback;
 use mintmark_client::remote::session::signed_in_identity;
@@ -146,7 +146,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     open_or_print_url(&url, !args.no_browser);
     let nothing_came = |why: &str| {
         let what = "no authenticator was added";
-        Failure::new("MM-3721", Exit::Denied, what).with_reason(why)
+        Failure::new(code::AUTHENTICATOR_NOT_ADDED, what).with_reason(why)
     };
     let answer = tokio::time::timeout(BROWSER_TIMEOUT, callback.wait_for_code()).await;
     let answer =
@@ -156,10 +156,9 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let authenticator =
         authenticator.ok_or_else(|| nothing_came("the browser returned an invalid response"))?;
     let mut added = send_authenticator(&authenticator, context).await;
-    let code = code::SIGN_IN_TOO_OLD.to_string();
     if added
         .as_ref()
-        .is_err_and(|failure| failure.reason().contains(&code))
+        .is_err_and(|failure| failure.daemon_code() == Some(code::SIGN_IN_TOO_OLD))
     {
         print_note("To add this authenticator, sign in again.");
         login::reauthenticate(context).await?;
@@ -197,7 +196,7 @@ async fn approval_page(context: &Context) -> Result<String, Failure> {
 /// Builds the error returned when the cluster has no approval page, which is required to use authenticators.
 pub fn no_signing_page_error() -> Failure {
     let what = "this cluster has no approval page for authenticators";
-    Failure::new("MM-3720", Exit::NotFound, what).with_next_step(
+    Failure::new(code::NO_APPROVAL_PAGE, what).with_next_step(
         "ask an admin to set its URL: `mintmark governance approvals --page https://approvals.example.org`",
     )
 }

@@ -7,13 +7,14 @@ use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::resource;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::remote::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
 use mintmark_client::remote::identity::IdentitySource;
 use mintmark_client::remote::{RemoteCluster, trust};
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::statement::VerifiedStatement;
@@ -199,7 +200,7 @@ async fn add(args: AddArgs, old: Option<ClusterContext>, context: &Context) -> R
     let servers = servers.or(old.as_ref().map(|old| &old.servers)).cloned();
     let no_servers = || {
         let what = "no server address was specified";
-        Failure::new("MM-3621", Exit::Usage, what).with_next_step(
+        Failure::new(code::CONTEXT_INVALID, what).with_next_step(
             "add --server HOST:PORT, or run `mintmark context invite` on a server to print the full command",
         )
     };
@@ -258,7 +259,7 @@ async fn identify_cluster(
     let own = given.identity(connect, host).await;
     let (own, bundle) = own.map_err(|failure| {
         let what = "cannot authenticate the cluster without a pin";
-        Failure::new("MM-3622", Exit::Usage, what)
+        Failure::new(code::NO_CLIENT_IDENTITY, what)
             .with_reason(failure.reason())
             .with_next_step(
                 "run `mintmark context invite` on a server, and paste the command that it prints",

@@ -6,12 +6,13 @@ use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::resource;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::shell::quote;
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
 use tonic::transport::Channel;
@@ -103,7 +104,7 @@ impl DelegationArg {
         if found.len() > 1 {
             let audiences = Vec::from_iter(found.iter().map(|one| one.audience.as_str()));
             let message = format!("{} has {} delegations", self.program, found.len());
-            return Err(Failure::new("MM-3210", Exit::Usage, message)
+            return Err(Failure::new(code::AMBIGUOUS_ID, message)
                 .with_reason(audiences.join("\n"))
                 .with_next_step("select one with --audience"));
         }
@@ -200,10 +201,10 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
 
 /// Suggests signing in, because a caller on the admin socket is not a signed-in user.
 fn name_sign_in(failure: Failure) -> Failure {
-    match failure.reason().starts_with("MM-1102") {
-        true => failure
+    match failure.daemon_code() {
+        Some(code::DENIED) => failure
             .with_next_step("sign in with `mintmark login`; if you have several clusters, select one with --context"),
-        false => failure,
+        _ => failure,
     }
 }
 

@@ -28,10 +28,11 @@ use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_cli_common::summary::summarize;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{FixedClaims, FixedSubject, KeyType};
+use mintmark_proto::code;
 use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -402,7 +403,7 @@ pub async fn resolve_entry_id(
     }
     if found.is_empty() && is_spiffe_id {
         let what = format!("no entry found for {id_or_spiffe_id}");
-        return Err(Failure::new("MM-3010", Exit::NotFound, what)
+        return Err(Failure::new(code::RPC_NOT_FOUND, what)
             .with_next_step("list the entries with `mintmark entry list`"));
     }
     resolve_unique_id(&id_or_spiffe_id, &found)
@@ -413,7 +414,7 @@ fn several_entries(spiffe_id: &str, entries: &[EntryDocument]) -> Failure {
     let described = entries.iter().map(EntryDocument::parent_and_selectors_line);
     let described: Vec<String> = described.collect();
     let what = format!("{} entries have the SPIFFE ID {spiffe_id}", described.len());
-    Failure::new("MM-3210", Exit::Usage, what)
+    Failure::new(code::AMBIGUOUS_ID, what)
         .with_reason(summarize(&described, "\n"))
         .with_next_step("specify the entry ID instead")
 }
@@ -463,7 +464,7 @@ async fn delete(
         return failure;
     };
     let what = format!("{} node alias entries were not deleted", kept.len());
-    let refused = Failure::new("MM-3211", Exit::Usage, what)
+    let refused = Failure::new(code::ALIAS_NOT_DELETED, what)
         .with_reason("without them, no agent would serve the entries under these nodes")
         .with_next_step(format!(
             "if no entry needs the node, delete its alias separately: mintmark entry delete {first}"
@@ -499,7 +500,7 @@ impl FieldArgs {
         let missing: Vec<&str> = missing.map(|(flag, _)| *flag).collect();
         if !missing.is_empty() {
             let what = format!("an entry also requires {}", missing.join(", "));
-            return Err(Failure::new("MM-3205", Exit::Usage, what).with_next_step(
+            return Err(Failure::new(code::ENTRY_INCOMPLETE, what).with_next_step(
                 "see `mintmark entry create --help`, or specify a file with --file",
             ));
         }
@@ -587,7 +588,7 @@ impl FieldArgs {
 
 fn parse_claims(flags: &[String]) -> Result<FixedClaims, Failure> {
     let invalid = |reason: String| {
-        Failure::new("MM-3213", Exit::Usage, "invalid --jwt-claim")
+        Failure::new(code::JWT_CLAIM_INVALID, "invalid --jwt-claim")
             .with_reason(reason)
             .with_next_step("correct the claim, as in `--jwt-claim team=payments`")
     };
@@ -639,7 +640,7 @@ mod tests {
             ..FieldArgs::default()
         };
         let refused = given.into_new(None, Timestamp::UNIX_EPOCH).unwrap_err();
-        assert_eq!(refused.code(), "MM-3205");
+        assert_eq!(refused.code(), code::ENTRY_INCOMPLETE);
         let words = refused.message().split([' ', ',']);
         let flags = Vec::from_iter(words.filter(|word| word.starts_with("--")));
         assert_eq!(flags, ["--parent-id", "--selector"]);
@@ -679,7 +680,7 @@ mod tests {
         assert_eq!(claims.as_str(), r#"{"a":"x=y","b":"1"}"#);
         for flag in ["", "b", "b=", "sub=x", "a=2"] {
             let refused = parse_claims(&["a=1".into(), flag.into()]).unwrap_err();
-            assert_eq!(refused.code(), "MM-3213");
+            assert_eq!(refused.code(), code::JWT_CLAIM_INVALID);
         }
     }
 

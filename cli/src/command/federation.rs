@@ -18,6 +18,7 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_optional_unix_millis;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use mintmark_proto::mintmark::federation::v1::federation_client::FederationClient;
 use mintmark_proto::spire::trustdomain as spire;
@@ -198,7 +199,7 @@ async fn find(
     let found = domains.find(|domain| domain.trust_domain == trust_domain.as_str());
     let found = found.ok_or_else(|| {
         let what = format!("no federation with {trust_domain} exists");
-        Failure::new("MM-3660", Exit::NotFound, what)
+        Failure::new(code::FEDERATION_NOT_FOUND, what)
     });
     suggest_if_unknown(found, trust_domain, channel).await
 }

@@ -7,13 +7,14 @@ use mintmark_cli_common::record;
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::ConsistencyArgs;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::grants::parse_grant;
 use mintmark_client::time_format::format_optional_unix_millis;
 use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_governance::role::OperatorRole;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::Selector;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, ChangeRuleRequest, GetRuleRequest};
 use mintmark_proto::mintmark::governance::v1 as wire;
 use mintmark_records::action::describe_rule;
@@ -108,7 +109,7 @@ async fn enable(args: EnableArgs, context: &Context) -> Result<(), Failure> {
         created_at: now,
     };
     first.validate().map_err(|error| {
-        Failure::new("MM-3600", Exit::Usage, "invalid admin grant").with_cause(&error)
+        Failure::new(code::GRANT_INVALID, "invalid admin grant").with_cause(&error)
     })?;
     grant::warn_about_unknown_selectors(&first);
     let mut client = grant::connect_governance(context).await?;
@@ -116,11 +117,11 @@ async fn enable(args: EnableArgs, context: &Context) -> Result<(), Failure> {
         first: Some((&first).into()),
     };
     let enabled = send_request("enable governance", client.enable(asked)).await;
-    let enabled = enabled.map_err(|failure| match failure.reason().contains("MM-1206") {
-        true => failure.with_next_step(
+    let enabled = enabled.map_err(|failure| match failure.daemon_code() {
+        Some(code::CONFLICT) => failure.with_next_step(
             "to add an admin, run `mintmark grant create --who SELECTOR --role admin`",
         ),
-        false => failure,
+        _ => failure,
     })?;
     let granted = grant::describe(&parse_grant(enabled.first.as_ref())?, context.now());
     let next = record! { _: "grant roles to others with `mintmark grant create`" => label("next") };

@@ -13,11 +13,12 @@ use mintmark_cli_common::short_ids::is_partial_id;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::grants::{list_grants, parse_grant};
 use mintmark_client::notice::print_note;
 use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::governance::v1 as wire;
 use mintmark_proto::mintmark::governance::v1::governance_client::GovernanceClient;
 use tonic::transport::Channel;
@@ -181,7 +182,7 @@ async fn find(
     let mut grants = list_grants(client, consistency).await?.into_iter();
     grants.find(|grant| grant.id == id).ok_or_else(|| {
         let what = format!("grant {id} not found");
-        Failure::new("MM-3602", Exit::NotFound, what)
+        Failure::new(code::GRANT_NOT_FOUND, what)
     })
 }
 

@@ -14,11 +14,12 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::resource;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_governance::incident::NotificationDuty;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::compliance::v1 as wire;
 use mintmark_proto::mintmark::compliance::v1::compliance_client::ComplianceClient;
@@ -250,7 +251,7 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
                 close: false,
             };
             let noted = send_request("add the note", client.change_incident(asked)).await;
-            noted.map_err(explain_closed)?
+            noted.map_err(|failure| explain_closed(failure, done.is_some()))?
         }
         IncidentCommand::Close { number, text } => {
             let asked = wire::ChangeIncidentRequest {
@@ -291,13 +292,12 @@ fn warn_of_open_duties(incident: &Incident, now: Timestamp) {
     }
 }
 
-fn explain_closed(failure: Failure) -> Failure {
-    match failure.to_string().contains(" is closed") {
-        true => failure.with_reason(
-            "a closed incident accepts only a note with --done, and only once the cluster's upgrade to 0.4 is finished",
-        ),
-        false => failure,
+/// A note that completes no duty conflicts only with a closed incident.
+fn explain_closed(failure: Failure, completes_duty: bool) -> Failure {
+    if completes_duty || failure.daemon_code() != Some(code::CONFLICT) {
+        return failure;
     }
+    failure.with_reason("a closed incident accepts only a note with --done")
 }
 
 impl OpenArgs {
@@ -310,11 +310,11 @@ impl OpenArgs {
         }
         if let (true, Some(other)) = (self.duties.contains(&DutyChoice::None), kinds.first()) {
             let what = format!("`--duty none` conflicts with `--duty {}`", other.name());
-            return Err(Failure::new("MM-3940", Exit::Usage, what));
+            return Err(Failure::new(code::DUTIES_CONFLICT, what));
         }
         if kinds.contains(&NotificationDuty::Contract) && self.contract.is_none() {
             let what = "the `contract` duty requires a deadline";
-            return Err(Failure::new("MM-3682", Exit::Usage, what)
+            return Err(Failure::new(code::INCIDENT_TIME_INVALID, what)
                 .with_next_step("add one, for example `--contract 24h`"));
         }
         kinds.extend(self.contract.map(|_| NotificationDuty::Contract));
@@ -334,7 +334,7 @@ impl OpenArgs {
         };
         if aware_at > now {
             let what = format!("the detection time {aware_at} is in the future");
-            return Err(Failure::new("MM-3682", Exit::Usage, what));
+            return Err(Failure::new(code::INCIDENT_TIME_INVALID, what));
         }
         Ok(Incident {
             text: self.text,
@@ -351,7 +351,7 @@ async fn find(client: &mut ComplianceClient<Channel>, number: u64) -> Result<Inc
     let found = found.into_iter().find(|one| one.number == number);
     found.ok_or_else(|| {
         let what = format!("incident {number} not found");
-        Failure::new("MM-3683", Exit::NotFound, what)
+        Failure::new(code::INCIDENT_NOT_FOUND, what)
     })
 }
 
@@ -372,7 +372,7 @@ async fn export(
         });
     let document = describe(incident, now);
     let text = serde_json::to_string_pretty(&document).map_err(|error| {
-        Failure::new("MM-3002", Exit::Failure, "cannot write the incident").with_cause(&error)
+        Failure::new(code::ENCODING_FAILED, "cannot write the incident").with_cause(&error)
     })?;
     let mut prover = LogProver::connect(channel).await?;
     let recorded = prover.record_report(INCIDENT_REPORT_KIND, &text).await?;

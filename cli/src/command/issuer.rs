@@ -9,10 +9,11 @@ use mintmark_cli_common::record;
 use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_governance::id_token::ProviderKeys;
 use mintmark_governance::token_issuer::TokenIssuer;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
 use serde::Deserialize;
@@ -166,7 +167,7 @@ impl IssuerDocument {
         let named = PlatformArg::from_str(&self.name, true).ok();
         let platform = self.platform.or(named).ok_or_else(|| {
             let what = format!("cannot infer the platform of {}", self.name);
-            Failure::new("MM-3673", Exit::Usage, what)
+            Failure::new(code::ISSUER_INCOMPLETE, what)
                 .with_next_step("add --platform github, gitlab, kubernetes or other")
         })?;
         let (kind, usual) = match platform {
@@ -177,7 +178,7 @@ impl IssuerDocument {
         };
         let url = self.url.as_deref().or(usual).ok_or_else(|| {
             let what = "the issuer has no URL";
-            Failure::new("MM-3673", Exit::Usage, what).with_next_step(
+            Failure::new(code::ISSUER_INCOMPLETE, what).with_next_step(
                 "add --url with the `iss` claim of its tokens; for Kubernetes, `kubectl get --raw \
                      /.well-known/openid-configuration` shows it",
             )
@@ -185,7 +186,7 @@ impl IssuerDocument {
         let is_other = platform == PlatformArg::Other;
         if !is_other && (!self.owner_claims.is_empty() || !self.claims.is_empty()) {
             let what = "this platform has predefined claims";
-            return Err(Failure::new("MM-3673", Exit::Usage, what)
+            return Err(Failure::new(code::ISSUER_INCOMPLETE, what)
                 .with_next_step("omit --claim and --owner-claim, or use --platform other"));
         }
         let owner_claims = match (is_other, self.owner_claims.is_empty()) {

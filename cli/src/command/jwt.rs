@@ -11,11 +11,12 @@ use mintmark_cli_common::output::OutputFormat;
 use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::approvals::send_with_approval;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::workload_api;
 use mintmark_client::workload_api::workload_api_failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::spire::svid as wire;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_workload_api::client::jwt::JwtToken;
@@ -164,9 +165,7 @@ async fn validate(audience: &str, token: &str, context: &Context) -> Result<(), 
     let valid = match client.validate_jwt(audience, token).await {
         Ok(valid) => valid,
         Err(ClientError::Invalid(why)) => {
-            return Err(
-                Failure::new("MM-3402", Exit::Unhealthy, "the token is not valid").with_reason(why),
-            );
+            return Err(Failure::new(code::JWT_INVALID, "the token is not valid").with_reason(why));
         }
         Err(e) => return Err(workload_api_failure("validate the token", &e)),
     };
@@ -210,8 +209,7 @@ async fn mint(
     let response = send_with_approval(context, "mint a JWT-SVID", asked, call).await?;
     let svid = response.svid.ok_or_else(|| {
         Failure::new(
-            "MM-3403",
-            Exit::Failure,
+            code::NO_JWT_RETURNED,
             "the server's response contains no token",
         )
     })?;

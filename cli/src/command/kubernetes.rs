@@ -10,9 +10,10 @@ use mintmark_cli_common::record;
 use mintmark_cli_common::resource::updated_list;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::scope::Scope;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::kubernetes::v1 as wire;
 use mintmark_proto::mintmark::kubernetes::v1::kubernetes_clusters_client::KubernetesClustersClient;
 use mintmark_runtime::network::Address;
@@ -187,7 +188,7 @@ impl ServerAddresses {
         let message =
             format!("the server address {internal} resolves only in its own Kubernetes cluster");
         Err(
-            Failure::new("MM-3852", Exit::Usage, message).with_next_step(
+            Failure::new(code::ADDRESSES_INTERNAL, message).with_next_step(
                 "add --server-address HOST:PORT with the address of the servers' load balancer",
             ),
         )
@@ -227,7 +228,7 @@ fn find<'a>(
     let info = listed.clusters.iter().find(|info| name_of(info) == name);
     info.ok_or_else(|| {
         let message = format!("Kubernetes cluster {name:?} is not connected");
-        Failure::new("MM-3851", Exit::NotFound, message)
+        Failure::new(code::CLUSTER_NOT_FOUND, message)
             .with_next_step("find its name with `mintmark kubernetes list`")
     })
 }
@@ -252,7 +253,7 @@ async fn connect(
         Some(_) if !args.replace => {
             let message =
                 format!("Kubernetes cluster {name} is already connected with different settings");
-            return Err(Failure::new("MM-3850", Exit::Conflict, message).with_next_step(format!(
+            return Err(Failure::new(code::ALREADY_CONNECTED, message).with_next_step(format!(
                 "compare with `mintmark kubernetes show {name}`, then add --replace and every option that should remain"
             )));
         }

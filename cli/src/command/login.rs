@@ -13,7 +13,7 @@ use mintmark_cli_common::browser;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_client::remote::callback::BrowserCallback;
 use mintmark_client::remote::openid::{
@@ -28,6 +28,7 @@ use mintmark_client::time_format::{format_optional_unix_millis, format_unix_mill
 use mintmark_governance::id_token::nonce_for_key;
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_identity::key_manager::KeyAlgorithm;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_runtime::host::Host;
@@ -178,12 +179,12 @@ async fn by_browser(
     let given = application.sign_in(key, &context.host).await?;
     let given = given.map_err(|refusal| {
         let what = "the identity provider did not sign you in";
-        Failure::new("MM-3630", Exit::Denied, what).with_reason(refusal.to_string())
+        Failure::new(code::SIGN_IN_FAILED, what).with_reason(refusal.to_string())
     })?;
     let name = given.unverified_user_name();
     let id_token = given.id_token.ok_or_else(|| {
         let what = "the identity provider did not return your identity";
-        Failure::new("MM-3630", Exit::Denied, what).with_reason(
+        Failure::new(code::SIGN_IN_FAILED, what).with_reason(
             "it returned no ID token: this client may not be registered for OpenID Connect",
         )
     })?;
@@ -270,7 +271,7 @@ impl OidcClient<'_> {
         let code = tokio::time::timeout(SIGN_IN_TIMEOUT, callback.wait_for_code()).await;
         let code = code.map_err(|_| {
             let what = "sign-in timed out after 10 minutes";
-            Failure::new("MM-3630", Exit::Denied, what)
+            Failure::new(code::SIGN_IN_FAILED, what)
         })?;
         let code = match code {
             Ok(code) => code,

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use clap_mangen::Man;
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::disk::{MODE_PARENT_DIRECTORY, MODE_PUBLIC};
 
 #[derive(Debug, Args)]
@@ -20,7 +21,7 @@ pub struct ManArgs {
 pub fn run(args: &ManArgs, command: clap::Command, context: &Context) -> Result<(), Failure> {
     context.make_directory(&args.output_dir, MODE_PARENT_DIRECTORY)?;
     let pages = pages(command).map_err(|e| {
-        Failure::new("MM-3002", Exit::Failure, "cannot generate a man page").with_cause(&e)
+        Failure::new(code::ENCODING_FAILED, "cannot generate a man page").with_cause(&e)
     })?;
     for (name, text) in pages {
         context.write(&args.output_dir.join(name), &text, MODE_PUBLIC)?;

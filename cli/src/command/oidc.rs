@@ -17,6 +17,7 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_governance::openid::check_issuer;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
@@ -66,7 +67,7 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
     if issuer.is_empty() {
         let what =
             "this cluster's JWT-SVIDs have no issuer, so external services cannot trust them";
-        return Err(Failure::new("MM-3674", Exit::NotFound, what).with_next_step(
+        return Err(Failure::new(code::OIDC_INCOMPLETE, what).with_next_step(
             "choose a permanent URL: mintmark cluster settings --jwt-issuer https://id.example.org --jwt-key \
              rs256",
         ));
@@ -75,7 +76,7 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
         Some(audience) => audience.to_owned(),
         None => {
             let what = "this service requires its own audience";
-            return Err(Failure::new("MM-3674", Exit::Usage, what).with_next_step(
+            return Err(Failure::new(code::OIDC_INCOMPLETE, what).with_exit(Exit::Usage).with_next_step(
                 "add --audience with the realm's URL, such as https://sso.example.org/realms/main",
             ));
         }

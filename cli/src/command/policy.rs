@@ -21,13 +21,14 @@ use mintmark_cli_common::resource;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_events::site_policy::{
     PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyReview, PolicyVerdict,
 };
 use mintmark_governance::approval::POLICY_BYTES_MAX;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
@@ -137,7 +138,7 @@ pub fn check_length(text: String, name: &str) -> Result<String, Failure> {
 
 fn unusable(name: &str) -> Failure {
     let what = format!("{name} is not a valid policy");
-    Failure::new("MM-3710", Exit::Usage, what)
+    Failure::new(code::POLICY_INVALID, what)
 }
 
 fn evaluator() -> Result<PolicyEvaluator, Failure> {
@@ -306,5 +307,5 @@ fn serve(respond: impl FnOnce(String) -> serde_json::Result<Vec<u8>>) -> Result<
 }
 
 fn evaluation_failure(cause: &dyn std::error::Error) -> Failure {
-    Failure::new("MM-3711", Exit::Failure, "cannot evaluate the policy").with_cause(cause)
+    Failure::new(code::POLICY_NOT_EVALUATED, "cannot evaluate the policy").with_cause(cause)
 }

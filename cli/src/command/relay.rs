@@ -8,7 +8,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use tokio::io::{AsyncWriteExt as _, copy, split};
 use tokio::net::unix::pipe::{Receiver, Sender};
 
@@ -26,7 +27,7 @@ pub async fn run(args: RelayArgs, context: &Context) -> Result<(), Failure> {
     let RelayArgs { socket } = args;
     let failed = |error: &std::io::Error| {
         let what = format!("cannot connect to {}", socket.display());
-        Failure::new("MM-3021", Exit::Unavailable, what).with_cause(error)
+        Failure::new(code::SOCKET_UNREACHABLE, what).with_cause(error)
     };
     // Avoid tokio's stdin, which would keep the process alive until more input arrives.
     let ends = || -> std::io::Result<_> {

@@ -8,9 +8,10 @@ use mintmark_cli_common::output::OutputFormat;
 use mintmark_cli_common::record;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::context::decode_text;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_reports::{Assessment, CryptoInventory, FileFormat};
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_verifier::signed_log::tampered_log_error;
@@ -125,7 +126,7 @@ async fn create_report(kind: &str, args: &ReportArgs, context: &Context) -> Resu
     let until = args.until.map_or(now, |until| until.resolve(now));
     if until <= since {
         let what = format!("the period starts at {since}, which is not before its end, {until}");
-        return Err(Failure::new("MM-3532", Exit::Usage, what)
+        return Err(Failure::new(code::TIME_RANGE_INVALID, what)
             .with_next_step("correct --since or --until; by default, the period ends now"));
     }
     let channel = context.args.connect_server(&context.host).await?;

@@ -18,7 +18,7 @@ use mintmark_client::approvals::{
     warn_about_obstacle,
 };
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure, invalid_response_error};
+use mintmark_client::failure::{Failure, invalid_response_error};
 use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_client::pagination::fetch_all;
 use mintmark_client::remote::session::signed_in_identity;
@@ -210,10 +210,7 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
         check_consent()?;
     }
     let mut answer = send_approval(&request.id, &action_sha256, context).await;
-    let is_too_old = |failure: &Failure| {
-        let code = code::SIGN_IN_TOO_OLD.to_string();
-        failure.reason().contains(&code)
-    };
+    let is_too_old = |failure: &Failure| failure.daemon_code() == Some(code::SIGN_IN_TOO_OLD);
     if answer.as_ref().is_err_and(is_too_old) {
         print_note("To approve this, sign in again.");
         login::reauthenticate(context).await?;
@@ -262,7 +259,7 @@ async fn approve_in_browser(
     let signed = tokio::time::timeout(BROWSER_TIMEOUT, signed).await;
     signed.unwrap_or_else(|_| {
         let why = "no authenticator signed the approval within 10 minutes";
-        Err(Failure::new("MM-3702", Exit::Usage, "nothing was approved").with_reason(why))
+        Err(Failure::new(code::NOT_APPROVED, "nothing was approved").with_reason(why))
     })
 }
 
@@ -308,7 +305,7 @@ fn summary(requester: &str, request: &ActionRequest, action: &[String]) -> Strin
 /// Requires interactive confirmation, to prevent accidental approval. Scripts must pass `--yes`.
 fn check_consent() -> Result<(), Failure> {
     let not_approved = |why: &str| {
-        Failure::new("MM-3702", Exit::Usage, "nothing was approved")
+        Failure::new(code::NOT_APPROVED, "nothing was approved")
             .with_reason(why)
             .with_next_step("to approve it without a prompt, add --yes")
     };
@@ -333,7 +330,7 @@ async fn send_approval(
     let identity = signed_in_identity(context)?;
     let unusable = |cause: &dyn std::error::Error| {
         let what = "cannot sign with this session's key";
-        Failure::new("MM-3631", Exit::Denied, what)
+        Failure::new(code::SESSION_EXPIRED, what)
             .with_cause(cause)
             .with_next_step("mintmark login")
     };
@@ -367,7 +364,7 @@ async fn elevate(args: ElevateArgs, context: &Context) -> Result<(), Failure> {
         // Spare the approvers a request that can no longer succeed. If this fails, `request list` flags it.
         let withdrawal = client.deny(wire::DenyRequest { id });
         let _ = send_request("withdraw the request", withdrawal).await;
-        return Err(Failure::new("MM-3703", Exit::Denied, "the role was not granted in time")
+        return Err(Failure::new(code::ROLE_NOT_GRANTED, "the role was not granted in time")
             .with_reason(format!("the requested period expired at {until}"))
             .with_next_step("request the role again with a later --until, which includes the wait for approval"));
     };
@@ -380,5 +377,5 @@ async fn elevate(args: ElevateArgs, context: &Context) -> Result<(), Failure> {
         state_name(&ended)
     );
     let why = description::failure_reason(&ended).unwrap_or_default();
-    Err(Failure::new("MM-3703", Exit::Denied, what).with_reason(why))
+    Err(Failure::new(code::ROLE_NOT_GRANTED, what).with_reason(why))
 }

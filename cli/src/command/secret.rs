@@ -17,13 +17,13 @@ use mintmark_cli_common::record;
 use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::error_index::find_error_code;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_governance::workload_secret::SecretName;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::scope::Scope;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::secrets::v1 as wire;
 use mintmark_proto::mintmark::secrets::v1::secrets_client::SecretsClient;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -138,7 +138,7 @@ impl SecretDetailsArgs {
         let rotate = "`mintmark secret rotate NAME < FILE`";
         if self.owner.is_none() && self.rotate_every.is_none() {
             let what = "`secret update` changes only the owner and the rotation period";
-            return Err(Failure::new("MM-3881", Exit::Usage, what).with_next_step(format!(
+            return Err(Failure::new(code::SECRET_UPDATE_EMPTY, what).with_next_step(format!(
                 "add --owner or --rotate-every. To replace the value, run {rotate}; for a new secret, `mintmark secret create NAME < FILE`"
             )));
         }
@@ -195,11 +195,11 @@ pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failur
 
 /// Replaces the generic hint for a missing or duplicate resource with a secret-specific hint.
 fn with_secret_advice(failure: Failure) -> Failure {
-    match find_error_code(failure.reason()) {
-        Some("MM-1203") => failure.with_next_step(
+    match failure.daemon_code() {
+        Some(code::NOT_FOUND) => failure.with_next_step(
             "`mintmark secret list -o wide` shows the secrets with their entries, and `mintmark entry list` all entries",
         ),
-        Some("MM-1204") => failure
+        Some(code::ALREADY_EXISTS) => failure
             .with_next_step("choose another name, or replace the value with `mintmark secret rotate`"),
         _ => failure,
     }

@@ -13,9 +13,10 @@ use mintmark_cli_common::record;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::pagination::fetch_all;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::node::v1 as wire;
 use mintmark_proto::mintmark::node::v1::nodes_client::NodesClient;
 use tonic::transport::Channel;
@@ -87,7 +88,7 @@ impl CreateArgs {
             }),
         };
         parsed.map_err(|reason| {
-            Failure::new("MM-3801", Exit::Usage, "no TPM was enrolled")
+            Failure::new(code::TPM_INPUT_INVALID, "no TPM was enrolled")
                 .with_reason(reason)
                 .with_next_step(
                     "use the hash that `mintmark tpm ek` prints on each machine; a file has one hash and an optional \
@@ -180,7 +181,7 @@ async fn resolve(client: &mut NodesClient<Channel>, input: &str) -> Result<Vec<u
     let candidates: Vec<&str> = hashes.iter().map(String::as_str).collect();
     parse_hash(&resolve_unique_id(input, &candidates)?).map_err(|_| {
         let message = format!("no enrolled TPM has the name or hash {input:?}");
-        Failure::new("MM-3802", Exit::NotFound, message)
+        Failure::new(code::TPM_NOT_FOUND, message)
             .with_next_step("find it with `mintmark tpm list`")
     })
 }

@@ -5,9 +5,10 @@ use mintmark_cli_common::browser;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_client::consistency::ConsistencyArgs;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_console::{OperatorConnection, PageLink, UiAuthenticator, console_router};
+use mintmark_proto::code;
 use mintmark_runtime::drain::drain;
 use mintmark_runtime::http::HttpServer;
 use mintmark_runtime::network::Address;
@@ -51,7 +52,7 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
     connection.open().await?;
     let failed = |cause: &dyn std::error::Error| {
         let what = format!("cannot listen on port {}", args.port);
-        Failure::new("MM-3640", Exit::Failure, what).with_cause(cause)
+        Failure::new(code::UI_CANNOT_LISTEN, what).with_cause(cause)
     };
     let address = Address::new("127.0.0.1", args.port).map_err(|e| failed(&e))?;
     let listener = context.host.network.listen(&address).await;

@@ -7,6 +7,7 @@ use mintmark_cli_common::kubectl::Kubectl;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::to_one_line;
 use mintmark_k8s::pod::{Container, Pod, Volume};
+use mintmark_proto::code;
 use mintmark_proto::mintmark::agentadmin::v1::PodContainer;
 use serde::Deserialize;
 
@@ -59,7 +60,7 @@ impl ExplainPodArgs {
             let names: Vec<&str> = containers().map(|one| &*one.name).collect();
             let what = format!("the pod {} has no such container", pod.metadata.name);
             let next = format!("choose one: {}", names.join(", "));
-            Failure::new("MM-3023", Exit::NotFound, what).with_next_step(next)
+            Failure::new(code::POD_NOT_FOUND, what).with_next_step(next)
         })
     }
 }

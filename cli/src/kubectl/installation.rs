@@ -1,8 +1,9 @@
 //! Discovers the pods created by the Helm chart.
 
 use mintmark_cli_common::kubectl::Kubectl;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_k8s::pod::{Pod, PodList};
+use mintmark_proto::code;
 
 /// Label selector for all of the chart's pods.
 const SELECTOR: &str = "app.kubernetes.io/name=mintmark,app.kubernetes.io/component";
@@ -94,7 +95,7 @@ impl ClusterInstallation {
     }
 
     fn from_pods(listed: PodList) -> Result<Self, Failure> {
-        let failed = |what: &str| Failure::new("MM-3023", Exit::NotFound, what);
+        let failed = |what: &str| Failure::new(code::POD_NOT_FOUND, what);
         let pods: Vec<DaemonPod> = listed
             .items
             .into_iter()
@@ -131,6 +132,7 @@ impl ClusterInstallation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use mintmark_client::failure::Exit;
 
     fn pods(list: &[(&str, &str, &str, bool)]) -> PodList {
         let items = list.iter().map(|(component, namespace, name, is_ready)| {
@@ -170,6 +172,9 @@ mod tests {
             Some("choose one: --installed-in a or --installed-in b")
         );
         let none = ClusterInstallation::from_pods(pods(&[])).unwrap_err();
-        assert_eq!((none.code(), none.exit()), ("MM-3023", Exit::NotFound));
+        assert_eq!(
+            (none.code(), none.exit()),
+            (code::POD_NOT_FOUND, Exit::NotFound)
+        );
     }
 }

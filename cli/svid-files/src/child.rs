@@ -13,7 +13,8 @@ use std::io;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitStatus};
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::hardening::disable_dumps_and_ptrace;
 use nix::libc::{self, c_int};
@@ -54,7 +55,7 @@ impl Outcome {
 pub fn command(words: &[OsString]) -> Result<Command, Failure> {
     let Some((program, arguments)) = words.split_first() else {
         // Clap already rejects a missing command.
-        return Err(Failure::new("MM-3130", Exit::Usage, "no command to run"));
+        return Err(Failure::new(code::NO_COMMAND, "no command to run"));
     };
     let mut command = Command::new(program);
     command.args(arguments);
@@ -136,7 +137,7 @@ impl Supervisor {
 }
 
 fn cannot_supervise(error: io::Error) -> Failure {
-    Failure::new("MM-3000", Exit::Failure, "cannot supervise the command").with_cause(&error)
+    Failure::new(code::SETUP_FAILED, "cannot supervise the command").with_cause(&error)
 }
 
 /// Returns the command's status if it has exited or stopped. When running as PID 1, also reaps orphaned processes.

@@ -27,6 +27,7 @@ use mintmark_identity::entry::KeyType;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::header::{DEFAULT_API_PORT, KEY_TYPE_HEADER};
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
@@ -143,7 +144,7 @@ impl ExchangeArgs {
                 Some(remote) if remote.cluster.is_some() => remote.connect_as(None, host).await,
                 Some(_) => {
                     let what = "the servers cannot be authenticated without a pin";
-                    Err(Failure::new("MM-3670", Exit::Usage, what).with_next_step(
+                    Err(Failure::new(code::EXCHANGE_UNCONFIGURED, what).with_next_step(
                         "add --trust-domain and --pin, as printed by `mintmark context invite` on a server",
                     ))
                 }
@@ -155,7 +156,7 @@ impl ExchangeArgs {
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
         let Some(remote) = RemoteCluster::from_addresses(&context.args)? else {
             let what = "no server was specified";
-            return Err(Failure::new("MM-3670", Exit::Usage, what)
+            return Err(Failure::new(code::EXCHANGE_UNCONFIGURED, what)
                 .with_next_step("pass --server HOST:PORT, or set MINTMARK_SERVER"));
         };
         let asked = BundleStatementRequest {

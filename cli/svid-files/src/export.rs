@@ -12,12 +12,13 @@ use futures_util::future::{join_all, try_join_all};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_client::LocalBoxFuture;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::shell::quote_path;
 use mintmark_client::workload_api::IdentityChoice;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
+use mintmark_proto::code;
 use mintmark_runtime::disk::FileOwner;
 use mintmark_runtime::{accounts, config};
 use mintmark_workload_api::client::x509::X509Update;
@@ -213,7 +214,7 @@ fn usable(wishes: Vec<SvidFileExportSpec>, context: &Context) -> (Vec<ExportTarg
 
 fn late(limit: Seconds) -> Failure {
     let (what, uid) = ("the files were not written", Uid::effective());
-    Failure::new("MM-3434", Exit::Timeout, what)
+    Failure::new(code::EXPORT_TIMEOUT, what)
         .with_reason(format!("no SVID was received within {limit}"))
         .with_next_step(format!(
             "see the messages above, or check this user's identities: mintmark explain --uid {uid}"
@@ -249,8 +250,11 @@ fn report(
 
 /// Builds the error for an invalid export.
 fn wrong(what: &str) -> Failure {
-    Failure::new("MM-3435", Exit::Usage, format!("{what} cannot be used"))
-        .with_next_step("see `mintmark export --help`")
+    Failure::new(
+        code::EXPORT_CONFIG_INVALID,
+        format!("{what} cannot be used"),
+    )
+    .with_next_step("see `mintmark export --help`")
 }
 
 /// Rejects exports that share a directory, because they would delete each other's files.

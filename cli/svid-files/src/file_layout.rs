@@ -5,9 +5,10 @@
 use std::path::Path;
 
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::workload_api::IdentityChoice;
 use mintmark_identity::pem;
+use mintmark_proto::code;
 use mintmark_runtime::disk::{
     FileOwner, MODE_DIRECTORY, MODE_PARENT_DIRECTORY, MODE_PUBLIC, MODE_SECRET,
 };
@@ -173,8 +174,7 @@ impl FileOptions {
                 ("truststore.p12", trust, MODE_PUBLIC),
             ] {
                 let content = store.map_err(|e| {
-                    Failure::new("MM-3431", Exit::Usage, format!("cannot write {name}"))
-                        .with_cause(&e)
+                    Failure::new(code::PKCS12_FAILED, format!("cannot write {name}")).with_cause(&e)
                 })?;
                 let name = name.to_owned();
                 files.push(FileSetEntry {

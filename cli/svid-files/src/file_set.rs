@@ -12,9 +12,10 @@
 use std::path::{Path, PathBuf};
 
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::shell::quote_path;
+use mintmark_proto::code;
 use mintmark_runtime::disk::{FileOwner, MODE_PARENT_DIRECTORY, MODE_SECRET, READ_LEN_MAX};
 use nix::unistd::Uid;
 
@@ -281,7 +282,7 @@ impl FileSetLocation<'_> {
             ),
         };
         let what = format!("cannot write to {} as root", self.directory.display());
-        Err(Failure::new("MM-3436", Exit::Usage, what)
+        Err(Failure::new(code::UNSAFE_DIRECTORY, what)
             .with_reason(why)
             .with_next_step(next))
     }

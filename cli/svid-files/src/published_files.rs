@@ -4,8 +4,9 @@
 //! therefore replaced by a placeholder first, and removed after the service has had time to load that.
 
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::secret::SecretBytes;
+use mintmark_proto::code;
 use mintmark_runtime::placeholder::placeholder_certificate;
 use mintmark_workload_api::client::x509::X509Update;
 use sha2::{Digest as _, Sha256};
@@ -184,8 +185,7 @@ fn with_placeholders(update: &X509Update) -> Result<X509Update, Failure> {
     let generate = || {
         placeholder_certificate().map_err(|error| {
             Failure::new(
-                "MM-3438",
-                Exit::Failure,
+                code::PLACEHOLDER_FAILED,
                 "cannot generate a placeholder certificate",
             )
             .with_reason(error.to_string())

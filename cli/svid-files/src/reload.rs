@@ -12,7 +12,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
@@ -76,7 +77,7 @@ impl ReloadAction {
                 sent.map_err(|(why, next)| {
                     let what =
                         format!("cannot send {signal} to the process that uses this certificate");
-                    Failure::new("MM-3433", Exit::Failure, what)
+                    Failure::new(code::SIGNAL_FAILED, what)
                         .with_reason(why)
                         .with_next_step(next)
                 })
@@ -93,7 +94,7 @@ async fn run(
 ) -> Result<(), Failure> {
     let failed = |why: String| {
         let what = format!("`{line}` failed to load the new certificate");
-        Failure::new("MM-3432", Exit::Failure, what)
+        Failure::new(code::RELOAD_FAILED, what)
             .with_reason(why)
             .with_next_step("run it manually to see the error")
     };

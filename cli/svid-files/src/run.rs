@@ -17,6 +17,7 @@ use mintmark_cli_common::output::print_error;
 use mintmark_client::LocalBoxFuture;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::secret::SecretBytes;
+use mintmark_proto::code;
 
 use self::openbao::{OpenBaoArgs, OpenBaoSession};
 use self::secret_binding::{SecretBinding, SecretSource};
@@ -128,7 +129,7 @@ async fn fetch(
         }
         (SecretSource::OpenBao { .. }, None) => {
             let what = "not logged in to OpenBao";
-            Err(Failure::new("MM-3752", Exit::Failure, what))
+            Err(Failure::new(code::OPENBAO_FAILED, what).with_exit(Exit::Failure))
         }
         (SecretSource::Cluster(name), _) => {
             let mut stream = WorkloadSecretStream::open(name.clone(), context).await?;

@@ -4,9 +4,10 @@
 //! that is still valid was withdrawn. One that has expired or lost its authority grants nothing, so it keeps its place
 //! until it is replaced, or until the agent confirms that its entry has expired or was deleted.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
+use mintmark_proto::code;
 use mintmark_workload_api::client::x509::{X509Identity, X509Update};
 use mintmark_workload_api::limits::Limits;
 use mintmark_workload_api::source::bundles::X509Bundles;
@@ -102,7 +103,7 @@ fn to_owned(authorities: Vec<&[u8]>) -> Vec<Vec<u8>> {
 pub(crate) fn why_unusable(identity: &X509Identity, now: Timestamp) -> Option<Failure> {
     let failure = |reason: &str| {
         let what = format!("the SVID of {} is no longer valid", identity.spiffe_id);
-        Failure::new("MM-3437", Exit::Unavailable, what).with_reason(reason)
+        Failure::new(code::EXPORT_OUTDATED, what).with_reason(reason)
     };
     let svid = X509Svid::parse(&identity.chain.concat(), identity.private_key.clone());
     if svid.is_ok_and(|svid| svid.validity().not_after <= now) {

@@ -2,7 +2,6 @@
 
 mod apply;
 mod closed_pipe;
-mod errors;
 mod hybrid;
 mod links;
 mod mint;

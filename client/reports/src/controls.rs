@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use serde::Deserialize;
 
 use super::state_queries::Feature;
@@ -79,8 +80,7 @@ pub struct Framework {
 pub fn load_framework(kind: &str) -> Result<Framework, Failure> {
     let wrong = |why: String| {
         Failure::new(
-            "MM-3002",
-            Exit::Failure,
+            code::ENCODING_FAILED,
             "the built-in list of controls is invalid",
         )
         .with_reason(why)

@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 
 use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::subject::format_distinguished_name;
 use mintmark_identity::svid::x509::{CaCertificate, Certificate};
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::GetLogInfoRequest;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::cluster::v1::Member;
@@ -68,7 +69,7 @@ impl CryptoInventory {
             let facts = ClusterFacts::read(channel).await?;
             let cluster = facts.cluster_wide.ok_or_else(|| {
                 let what = "listing the cluster's keys requires a cluster-wide role";
-                Failure::new("MM-3011", Exit::Denied, what).with_next_step(
+                Failure::new(code::RPC_DENIED, what).with_next_step(
                     "ask an operator with the role `auditor`, or run the command on a server",
                 )
             })?;

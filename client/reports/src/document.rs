@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_tlog::Hash;
 use mintmark_verifier::leaf::logged_bytes;
@@ -172,7 +173,7 @@ impl SampleLeaf {
 impl Report {
     pub fn to_json(&self) -> Result<String, Failure> {
         serde_json::to_string_pretty(self).map_err(|error| {
-            Failure::new("MM-3002", Exit::Failure, "cannot write the report").with_cause(&error)
+            Failure::new(code::ENCODING_FAILED, "cannot write the report").with_cause(&error)
         })
     }
 }

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1 as audit;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
@@ -47,7 +48,7 @@ impl LogProver {
         let info = info.await?;
         let verifier = NoteVerifier::parse(&info.vkey).map_err(|error| {
             let what = "the audit log's public key is malformed";
-            Failure::new("MM-3503", Exit::Usage, what).with_cause(&error)
+            Failure::new(code::LOG_KEY_UNREADABLE, what).with_cause(&error)
         })?;
         let (note, signed) = last_checkpoint(&mut audit, &verifier).await?;
         Ok(Self {
@@ -114,7 +115,7 @@ impl LogProver {
             (self.note, self.signed) = last_checkpoint(&mut self.audit, &self.verifier).await?;
         }
         let what = format!("no signed checkpoint includes audit event {index} yet");
-        Err(Failure::new("MM-3012", Exit::Unavailable, what)
+        Err(Failure::new(code::RPC_UNAVAILABLE, what)
             .with_next_step("run `mintmark doctor` on a server, then repeat the command"))
     }
 
@@ -137,7 +138,7 @@ impl LogProver {
         let verified = proof.verify(&leaf_hash(&proof.extra), &self.verifier);
         verified.map_err(|error| {
             let what = format!("the inclusion proof of audit event {index} is invalid");
-            Failure::new("MM-3501", Exit::Unhealthy, what).with_cause(&error)
+            Failure::new(code::LOG_INVALID, what).with_cause(&error)
         })?;
         Ok(proof)
     }
@@ -152,7 +153,7 @@ async fn last_checkpoint(
     let note = own_signature_only(&note, verifier);
     let signed = Checkpoint::open(&note, verifier).map_err(|error| {
         let what = "the audit log's checkpoint does not verify";
-        Failure::new("MM-3501", Exit::Unhealthy, what).with_cause(&error)
+        Failure::new(code::LOG_INVALID, what).with_cause(&error)
     })?;
     Ok((note, signed))
 }

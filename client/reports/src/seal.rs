@@ -5,7 +5,8 @@
 
 use std::borrow::Cow;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_tlog::offline::OfflineProof;
 use sha2::{Digest as _, Sha256};
 
@@ -48,7 +49,7 @@ impl ProofEmbedding {
     /// Appends the proof and the end of the document.
     pub fn embed_proof(self, content: &str, proof: &OfflineProof) -> Result<String, Failure> {
         let text = serde_json::to_string(&proof.to_string()).map_err(|error| {
-            Failure::new("MM-3002", Exit::Failure, "cannot write the proof").with_cause(&error)
+            Failure::new(code::ENCODING_FAILED, "cannot write the proof").with_cause(&error)
         })?;
         Ok([content, self.before, &text, self.after].concat())
     }

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::{Address, BoxStream, Listener};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::openid::ProviderRefusal;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// Maximum number of bytes read from a request.
 const REQUEST_MAX: usize = 16 * 1024;
@@ -39,7 +40,7 @@ impl BrowserCallback {
     pub async fn listen(port: u16, state: String, host: &Host) -> Result<Self, Failure> {
         let failed = |cause: &dyn std::error::Error| {
             let what = format!("cannot listen for the browser callback on port {port}");
-            Failure::new("MM-3633", Exit::Failure, what).with_cause(cause)
+            Failure::new(code::CALLBACK_PORT_IN_USE, what).with_cause(cause)
         };
         let address = Address::new("127.0.0.1", port).map_err(|e| failed(&e))?;
         let listener = host.network.listen(&address).await;

@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_runtime::disk::{Disk, MODE_DIRECTORY, MODE_SECRET};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Exit, Failure, write_error};
+use crate::failure::{Failure, write_error};
 
 /// The context name for the local server's admin socket.
 pub const LOCAL_CONTEXT: &str = "local";
@@ -38,7 +39,7 @@ impl ContextName {
             return Ok(Self(text.to_owned()));
         }
         let what = format!("invalid context name {text:?}");
-        Err(Failure::new("MM-3621", Exit::Usage, what).with_next_step(format!(
+        Err(Failure::new(code::CONTEXT_INVALID, what).with_next_step(format!(
             "use up to {NAME_MAX} letters, digits, dots, hyphens and underscores; {LOCAL_CONTEXT} is reserved \
              for the local server"
         )))
@@ -132,7 +133,7 @@ impl Contexts {
     pub fn require_for_user(host: &Host) -> Result<Self, Failure> {
         Self::for_user(host).ok_or_else(|| {
             let what = "cannot store contexts: this user has no home directory";
-            Failure::new("MM-3621", Exit::Usage, what).with_next_step("set HOME or XDG_CONFIG_HOME")
+            Failure::new(code::CONTEXT_INVALID, what).with_next_step("set HOME or XDG_CONFIG_HOME")
         })
     }
 
@@ -158,7 +159,7 @@ impl Contexts {
         let path = self.folder_of(name).join(CONTEXT_FILE);
         self.read(&path)?.ok_or_else(|| {
             let what = format!("context {} does not exist", name.as_str());
-            Failure::new("MM-3620", Exit::NotFound, what)
+            Failure::new(code::CONTEXT_NOT_FOUND, what)
         })
     }
 
@@ -219,7 +220,7 @@ impl Contexts {
     pub fn read<T: DeserializeOwned>(&self, path: &Path) -> Result<Option<T>, Failure> {
         let unusable = |cause: &dyn std::error::Error| {
             let what = format!("cannot read {}", path.display());
-            Failure::new("MM-3621", Exit::Usage, what)
+            Failure::new(code::CONTEXT_INVALID, what)
                 .with_cause(cause)
                 .with_next_step("remove the file, then run `mintmark context create` again")
         };

@@ -11,6 +11,7 @@ use mintmark_identity::pem;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 use mintmark_workload_api::client::x509::X509Identity;
 use mintmark_workload_api::error::ClientError;
@@ -18,7 +19,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
 use crate::connect::{ConnectArgs, REQUEST_TIMEOUT};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
 /// Names of the key, certificate and bundle files that `x509 fetch --write` creates. The names depend on whether an
@@ -67,7 +68,7 @@ impl IdentitySource {
         };
         let id = SpiffeId::parse(id).map_err(|e| {
             let what = format!("`{id}` is not a SPIFFE ID");
-            Failure::new("MM-3622", Exit::Usage, what).with_cause(&e)
+            Failure::new(code::NO_CLIENT_IDENTITY, what).with_cause(&e)
         })?;
         Ok(Self::Workload(IdentityChoice::Id(id)))
     }
@@ -91,7 +92,7 @@ impl IdentitySource {
             identity.source
         );
         let (from, until) = (validity.not_before, validity.not_after);
-        Err(Failure::new("MM-3622", Exit::Usage, what)
+        Err(Failure::new(code::NO_CLIENT_IDENTITY, what)
             .with_reason(format!("it is valid from {from} to {until}"))
             .with_next_step("fetch a new one with `mintmark x509 fetch --write DIR`, and check this machine's clock"))
     }
@@ -101,7 +102,7 @@ impl IdentitySource {
 fn from_directory(directory: &Path, host: &Host) -> Result<IdentityWithBundle, Failure> {
     let unusable = |cause: &dyn std::error::Error| {
         let what = format!("no usable identity found in {}", directory.display());
-        Failure::new("MM-3622", Exit::Usage, what)
+        Failure::new(code::NO_CLIENT_IDENTITY, what)
             .with_cause(cause)
             .with_next_step("fetch one with `mintmark x509 fetch --write DIR`, or specify another directory with --identity")
     };
@@ -155,7 +156,7 @@ async fn from_agent(
     };
     let update = fetching.await.map_err(|failure| {
         let what = "no identity is available for authentication";
-        Failure::new("MM-3622", Exit::Usage, what)
+        Failure::new(code::NO_CLIENT_IDENTITY, what)
             .with_reason(failure.reason())
             .with_next_step("sign in with `mintmark login`, or specify a directory that contains an identity with --identity DIR")
     })?;
@@ -163,7 +164,7 @@ async fn from_agent(
     let chosen = chosen.ok_or_else(|| choice.not_found_error(&update))?;
     of_agent(chosen).map_err(|e| {
         let what = "the agent returned an unusable identity";
-        Failure::new("MM-3622", Exit::Usage, what).with_cause(&*e)
+        Failure::new(code::NO_CLIENT_IDENTITY, what).with_cause(&*e)
     })
 }
 

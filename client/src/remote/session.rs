@@ -13,6 +13,7 @@ use mintmark_identity::key_manager::{KeyAlgorithm, KeyError, SigningKey};
 use mintmark_identity::pem;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::svid::x509::certificate::Certificate;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_proto::mintmark::signin::v1::{RenewRequest, Session as IssuedSession};
 use mintmark_runtime::csr::signing_request;
@@ -85,8 +86,7 @@ impl SessionKey {
     fn of(key: Result<SigningKey, KeyError>) -> Result<Self, Failure> {
         let unusable = |cause: &dyn std::error::Error| {
             Failure::new(
-                "MM-3425",
-                Exit::Usage,
+                code::CSR_FAILED,
                 "cannot create the certificate signing request",
             )
             .with_cause(cause)
@@ -104,9 +104,10 @@ impl SessionKey {
 
     /// Returns the private key in PKCS#8.
     pub fn private_key(&self) -> Result<SecretBytes, Failure> {
-        let pkcs8 = self.key.to_pkcs8().map_err(|e| {
-            Failure::new("MM-3425", Exit::Usage, "cannot write the key").with_cause(&e)
-        })?;
+        let pkcs8 = self
+            .key
+            .to_pkcs8()
+            .map_err(|e| Failure::new(code::CSR_FAILED, "cannot write the key").with_cause(&e))?;
         Ok(SecretBytes::new(pkcs8.to_vec()))
     }
 
@@ -116,9 +117,10 @@ impl SessionKey {
         issued: &IssuedSession,
         renewal: Option<RefreshCredentials>,
     ) -> Result<SignInSession, Failure> {
-        let pkcs8 = self.key.to_pkcs8().map_err(|e| {
-            Failure::new("MM-3425", Exit::Usage, "cannot write the key").with_cause(&e)
-        })?;
+        let pkcs8 = self
+            .key
+            .to_pkcs8()
+            .map_err(|e| Failure::new(code::CSR_FAILED, "cannot write the key").with_cause(&e))?;
         Ok(SignInSession {
             certificate: pem::encode_certificates(&issued.certificate_chain),
             private_key: pem::encode(pem::PRIVATE_KEY_LABEL, &pkcs8),
@@ -149,7 +151,7 @@ impl SignInSession {
         let svid = parse_svid_files(self.certificate.as_bytes(), self.private_key.as_bytes());
         let svid = svid.map_err(|e| {
             let what = "cannot use this context's session";
-            Failure::new("MM-3631", Exit::Denied, what).with_cause(&*e)
+            Failure::new(code::SESSION_EXPIRED, what).with_cause(&*e)
         })?;
         Ok(ClientIdentity {
             svid: Arc::new(svid),
@@ -318,7 +320,7 @@ async fn lock(path: PathBuf, waits: u32, host: &Host) -> Result<Box<dyn DiskLock
             }
             Err(error) => {
                 let what = format!("cannot lock {}", path.display());
-                return Err(Failure::new("MM-3416", Exit::Failure, what).with_cause(&error));
+                return Err(Failure::new(code::WRITE_FAILED, what).with_cause(&error));
             }
         }
     }
@@ -334,7 +336,7 @@ pub fn signed_in_identity(context: &ClientContext) -> Result<ClientIdentity, Fai
     })?;
     let session = SignInSession::read(&named)?;
     let session = session.ok_or_else(|| {
-        Failure::new("MM-3631", Exit::Denied, "you are not signed in")
+        Failure::new(code::SESSION_EXPIRED, "you are not signed in")
             .with_next_step("mintmark login")
     })?;
     session.identity(&named)
@@ -369,12 +371,12 @@ pub async fn is_session_signed_by_revoked_authority(
 }
 
 pub fn session_ended_error(reason: &str) -> Failure {
-    Failure::new("MM-3631", Exit::Denied, "the session has ended").with_reason(reason)
+    Failure::new(code::SESSION_EXPIRED, "the session has ended").with_reason(reason)
 }
 
 pub fn provider_unreachable_error(error: &TokenError) -> Failure {
     let what = "the identity provider is unreachable";
-    Failure::new("MM-3632", Exit::Unavailable, what).with_cause(error)
+    Failure::new(code::PROVIDER_UNREACHABLE, what).with_cause(error)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::tls::unverified_client::unverified_client_config;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::statement::{self, StatementError, VerifiedStatement};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::grpc::{DialTarget, create_channel};
@@ -23,7 +24,7 @@ use super::{StoredContext, no_answer};
 use crate::BoxFuture;
 use crate::connect::channel_options;
 use crate::failover::StaggeredProbes;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// How long a bundle is cached, which bounds how long a revoked authority remains trusted.
 const BUNDLE_CACHE_TTL: Duration = Duration::from_secs(5 * 60);
@@ -76,7 +77,7 @@ impl BundleStatementRequest<'_> {
             let domain = self.trust_domain;
             let what =
                 format!("{server} does not belong to the trust domain {domain} with this pin");
-            Err(Failure::new("MM-3623", Exit::Unhealthy, what).with_reason(why))
+            Err(Failure::new(code::SERVER_UNTRUSTED, what).with_reason(why))
         })
     }
 
@@ -85,9 +86,8 @@ impl BundleStatementRequest<'_> {
         server: &Address,
         host: &Host,
     ) -> Result<Result<VerifiedStatement, StatementError>, Failure> {
-        let tls = unverified_client_config(Arc::clone(&host.clock)).map_err(|e| {
-            Failure::new("MM-3000", Exit::Failure, "cannot set up TLS").with_cause(&e)
-        })?;
+        let tls = unverified_client_config(Arc::clone(&host.clock))
+            .map_err(|e| Failure::new(code::SETUP_FAILED, "cannot set up TLS").with_cause(&e))?;
         let target = DialTarget::tcp(server.clone(), Some(tls));
         let channel = create_channel(Arc::clone(&host.network), target, channel_options());
         let entropy = &*host.entropy;
@@ -109,7 +109,7 @@ pub async fn fetch_unpinned_statement(
         statement::fetch_statement(verified_channel, &*host.entropy, trust_domain, None, (0, 0));
     asked.await.map_err(|e| {
         let what = "the server did not return a valid trust domain key";
-        Failure::new("MM-3623", Exit::Unhealthy, what).with_cause(&e)
+        Failure::new(code::SERVER_UNTRUSTED, what).with_cause(&e)
     })
 }
 

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use mintmark_archive::layout::{CHECKPOINTS, CLUSTER, DESCRIPTION, log_name};
 use mintmark_archive::{ArchiveConfig, ArchiveError, ArchiveUrl, ArchivedLog};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 
 /// The files that identify an archive and one of its logs. A copy has neither.
@@ -16,7 +17,7 @@ pub(crate) fn parse_location(location: &str) -> Result<ArchiveUrl, Failure> {
         return Ok(ArchiveUrl::Directory(location.into()));
     }
     location.parse::<ArchiveUrl>().map_err(|error| {
-        Failure::new("MM-3505", Exit::Usage, "the log's URL is invalid")
+        Failure::new(code::LOG_URL_INVALID, "the log's URL is invalid")
             .with_cause(&error)
             .with_next_step(
                 "use a directory, file:///PATH, s3://BUCKET/PREFIX or https://HOST/PATH",
@@ -49,15 +50,11 @@ pub(crate) async fn open_archive(
     let (location, log) = (url.to_string(), log_name(origin));
     let failed = |error| match error {
         ArchiveError::Store(error) => unreachable_error(&location, &error),
-        error => Failure::new(
-            "MM-3504",
-            Exit::NotFound,
-            format!("{location} has no archived log"),
-        )
-        .with_cause(&error)
-        .with_next_step(
-            "use the `url` in the `[audit.archive]` table of the servers' configuration",
-        ),
+        error => Failure::new(code::LOG_MISSING, format!("{location} has no archived log"))
+            .with_cause(&error)
+            .with_next_step(
+                "use the `url` in the `[audit.archive]` table of the servers' configuration",
+            ),
     };
     if location.trim_end_matches('/').rsplit('/').next() != Some(log) {
         let store = mintmark_archive::open(host, &ArchiveConfig::from_url(url.clone()));
@@ -73,7 +70,7 @@ pub(crate) async fn open_archive(
 
 pub(crate) fn unreachable_error(location: &str, cause: &dyn std::error::Error) -> Failure {
     let what = format!("cannot read the archive at {location}");
-    Failure::new("MM-3506", Exit::Unavailable, what).with_cause(cause).with_next_step(
+    Failure::new(code::LOG_UNAVAILABLE, what).with_cause(cause).with_next_step(
         "check your permissions, then try again; for a bucket, also check AWS_REGION and AWS_ENDPOINT_URL",
     )
 }

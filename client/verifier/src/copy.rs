@@ -10,7 +10,8 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mintmark_client::BoxFuture;
 use mintmark_client::context::ClientContext;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_records::erased::is_erased;
 use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_PARENT_DIRECTORY, MODE_PUBLIC};
 use mintmark_tlog::checked_tiles::edge_tiles;
@@ -122,7 +123,7 @@ async fn check_older(
     let name = folder.path.display().to_string();
     if older.lines().next() != Some(verifier.name()) {
         let what = format!("{name} contains a copy of a different log");
-        return Err(Failure::new("MM-3530", Exit::Conflict, what)
+        return Err(Failure::new(code::LOG_COPY_FOREIGN, what)
             .with_reason(format!(
                 "it contains {}, but this log is {}",
                 older.lines().next().unwrap_or_default(),
@@ -169,7 +170,7 @@ impl LogCopier<'_> {
         {
             let what = "that source does not serve audit events";
             let next = "copy the hashes only, without --leaves";
-            return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
+            return Err(Failure::new(code::LOG_MISSING, what).with_next_step(next));
         }
         let mut not_shown = Vec::new();
         log.read(lowest, wanted, |tile| {
@@ -206,7 +207,7 @@ impl LogCopier<'_> {
                 let what =
                     format!("{name} is missing from the source, but is not marked as erased");
                 let next = "run the command again later; it copies only what is missing. To copy just the hashes, omit --leaves";
-                return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
+                return Err(Failure::new(code::LOG_MISSING, what).with_next_step(next));
             }
             self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?;
         }

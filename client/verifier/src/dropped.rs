@@ -1,6 +1,6 @@
 //! Logs whose oldest events were dropped: the event that records a drop, and the messages for users.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_events::gap::gap_of;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::code;
@@ -18,12 +18,12 @@ pub(crate) fn recorded_boundary(leaf: &Leaf) -> Option<u64> {
 
 /// Returns true if a server refused a read because the events were dropped.
 pub fn is_dropped(failure: &Failure) -> bool {
-    failure.reason().contains(&code::AUDIT_DROPPED.to_string())
+    failure.daemon_code() == Some(code::AUDIT_DROPPED)
 }
 
 /// Returns true if a source lacks a tile. An outage or an altered tile does not count.
 pub(crate) fn is_absent(failure: &Failure) -> bool {
-    failure.code() == "MM-3504" || is_dropped(failure)
+    failure.code() == code::LOG_MISSING || is_dropped(failure)
 }
 
 pub fn describe_drop(first_available: u64) -> String {
@@ -32,7 +32,7 @@ pub fn describe_drop(first_available: u64) -> String {
 
 /// The error for a request that needs dropped events. It does not indicate tampering.
 pub(crate) fn dropped_error(what: String, first_available: u64) -> Failure {
-    Failure::new("MM-3533", Exit::NotFound, what).with_reason(describe_drop(first_available))
+    Failure::new(code::EVENTS_DROPPED, what).with_reason(describe_drop(first_available))
 }
 
 /// Returns the dropped events, unless all of them precede `since_ms`. It is for servers that do not report gaps.

@@ -9,8 +9,9 @@ use std::ops::Range;
 use std::path::Path;
 
 use aws_lc_rs::digest;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_tlog::note::NoteVerifier;
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +108,7 @@ fn sums(files: &FilesByName) -> Vec<u8> {
 pub fn write_evidence(manifest: &EvidenceManifest, files: FilesByName) -> Result<Vec<u8>, Failure> {
     let mut files = moved(files, LEAF_BUNDLES_DIR, ARCHIVE_LEAVES_DIR);
     let mut text = serde_json::to_vec_pretty(manifest).map_err(|e| {
-        Failure::new("MM-3002", Exit::Failure, "cannot write the manifest").with_cause(&e)
+        Failure::new(code::ENCODING_FAILED, "cannot write the manifest").with_cause(&e)
     })?;
     text.push(b'\n');
     files.insert(MANIFEST.to_owned(), text);
@@ -123,7 +124,7 @@ impl Evidence {
                 "{} is neither a proof nor complete evidence",
                 path.display()
             );
-            Failure::new("MM-3531", Exit::Unhealthy, what).with_reason(why)
+            Failure::new(code::PROOF_INVALID, what).with_reason(why)
         };
         let files = archive::read_archive(content).map_err(|e| wrong(e.to_string()))?;
         if files.get(CHECKSUMS_FILE) != Some(&sums(&files)) {

@@ -4,9 +4,10 @@
 use std::ops::Range;
 
 use mintmark_client::BoxFuture;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_events::gap::{gap_of, overlaps};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::GapKind;
 use mintmark_tlog::checked_tiles::{edge_tiles, tile_containing_node};
 use mintmark_tlog::note::NoteVerifier;
@@ -125,7 +126,7 @@ fn check_count(count: u64) -> Result<(), Failure> {
     }
     let what =
         format!("the period contains {count} events, but a file can hold at most {LEAVES_MAX}");
-    Err(Failure::new("MM-3532", Exit::Usage, what))
+    Err(Failure::new(code::TIME_RANGE_INVALID, what))
 }
 
 /// Collects the checkpoint, the leaves, and the tiles that link them.

@@ -1,10 +1,12 @@
 //! Tells users which events an answer lacks, and where to look for them.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
-use mintmark_events::gap::{DAMAGED_OBJECT_TEXT, gap_of, widen};
+use mintmark_events::gap::{gap_of, widen};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::any::error_info;
 use mintmark_proto::code;
+use mintmark_proto::header::DAMAGED_OBJECT_KEY;
 use mintmark_proto::mintmark::audit::v1::{Gap, GapKind, LogInfo};
 use serde::{Deserialize, Serialize};
 
@@ -38,8 +40,10 @@ impl LostEvents {
 
 /// Returns true if a server cannot read a particular object of its archive. An outage does not count.
 pub fn is_damaged_object(failure: &Failure) -> bool {
-    let reason = failure.reason();
-    reason.contains(&code::AUDIT_ARCHIVE.to_string()) && reason.contains(DAMAGED_OBJECT_TEXT)
+    let info = failure
+        .status()
+        .and_then(|status| error_info(status.details()));
+    info.is_some_and(|info| info.metadata.contains_key(DAMAGED_OBJECT_KEY))
 }
 
 /// Returns the gaps that restores left. A server before release 0.6 reveals only that there was one.
@@ -141,7 +145,7 @@ pub fn check_empty_result(gaps: &[Gap]) -> Result<(), Failure> {
         return Ok(());
     };
     Err(
-        Failure::new("MM-3012", Exit::Unavailable, "cannot search the whole log")
+        Failure::new(code::RPC_UNAVAILABLE, "cannot search the whole log")
             .with_reason(format!(
                 "{}: no readable event matches, but {}",
                 code::AUDIT_ARCHIVE,

@@ -2,9 +2,10 @@
 
 use std::sync::Once;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_events::document::decode_leaf_at;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_records::erased::is_erased;
 use mintmark_tlog::leaf_hash;
@@ -29,7 +30,7 @@ pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     }
     decoded.map_err(|error| {
         let what = format!("cannot read event {index}");
-        Failure::new("MM-3502", Exit::Unhealthy, what).with_cause(&error)
+        Failure::new(code::EVENT_UNREADABLE, what).with_cause(&error)
     })
 }
 
@@ -73,7 +74,7 @@ pub(crate) fn is_undecoded(leaf: &wire::Leaf) -> bool {
 
 /// The error for a question that only an undecoded leaf can answer.
 pub(crate) fn undecoded_error(what: String) -> Failure {
-    Failure::new("MM-3534", Exit::Failure, what)
+    Failure::new(code::EVENTS_TOO_NEW, what)
         .with_reason("a newer release wrote events that this release cannot decode")
 }
 

@@ -1,7 +1,8 @@
 //! The public key of a log.
 
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::GetLogInfoRequest;
 use mintmark_tlog::note::NoteVerifier;
 
@@ -9,7 +10,7 @@ use crate::server::Client;
 
 pub fn parse_verifier_key(vkey: &str) -> Result<NoteVerifier, Failure> {
     NoteVerifier::parse(vkey.trim()).map_err(|e| {
-        Failure::new("MM-3503", Exit::Usage, "cannot read the log's key").with_cause(&e)
+        Failure::new(code::LOG_KEY_UNREADABLE, "cannot read the log's key").with_cause(&e)
     })
 }
 

@@ -10,7 +10,8 @@ use mintmark_archive::{ArchiveError, ArchiveUrl, ArchivedLog};
 use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
@@ -66,12 +67,12 @@ pub(crate) fn parse_boundary(file: Option<Vec<u8>>) -> u64 {
 
 fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
     let what = format!("cannot read {}", path.display());
-    Failure::new("MM-3003", Exit::Usage, what).with_cause(error)
+    Failure::new(code::FILE_UNREADABLE, what).with_cause(error)
 }
 
 pub(crate) fn missing_file_error(source: &LogSource, name: &str) -> Failure {
     let what = format!("{} has no {name}", source.display_name());
-    let failure = Failure::new("MM-3504", Exit::NotFound, what);
+    let failure = Failure::new(code::LOG_MISSING, what);
     match source {
         LogSource::Archive(..) => failure.with_next_step(
             "run `mintmark doctor` on a server; if the archive has lost the object, restore it from a replica or an earlier version",
@@ -182,7 +183,7 @@ impl LogSource {
             return Ok(None);
         };
         let leaves = decode_bundle(&bundle).map_err(|error| {
-            Failure::new("MM-3501", Exit::Unhealthy, format!("{id} is damaged")).with_cause(&error)
+            Failure::new(code::LOG_INVALID, format!("{id} is damaged")).with_cause(&error)
         })?;
         let leaves = leaves.into_iter().take(width.into());
         Ok(Some(leaves.map(<[u8]>::to_vec).collect()))

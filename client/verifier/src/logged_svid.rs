@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::jwt::{UnverifiedJwtSvid, svid_hash_of_token};
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::svid::x509::svid_hash_of_certificate;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 
 /// Maximum difference between an event's time and the start of its SVID's validity.
@@ -71,5 +72,5 @@ impl LoggedSvid {
 
 fn not_an_svid(file: &Path, cause: &dyn std::error::Error) -> Failure {
     let what = format!("{} contains no SVID", file.display());
-    Failure::new("MM-3508", Exit::Usage, what).with_cause(cause)
+    Failure::new(code::NO_SVID_TO_PROVE, what).with_cause(cause)
 }

@@ -8,7 +8,8 @@ use std::path::Path;
 
 use mintmark_client::BoxFuture;
 use mintmark_client::context::ClientContext;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_records::erased::is_erased;
 use mintmark_runtime::disk::MODE_PUBLIC;
@@ -235,9 +236,7 @@ async fn first_to_verify(
         )
     };
     if !held.contains(&from) {
-        return Err(
-            Failure::new("MM-3504", Exit::NotFound, what).with_next_step(choose(held.start))
-        );
+        return Err(Failure::new(code::LOG_MISSING, what).with_next_step(choose(held.start)));
     }
     match log.next_available(from).await? {
         first if first > from => Err(dropped_error(what, first).with_next_step(choose(first))),

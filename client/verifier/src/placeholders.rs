@@ -2,7 +2,8 @@
 //!
 //! A placeholder contains only an event's hash, so anyone with write access could use one to hide that event.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_records::leaf::{DECISION_ACCEPTED, REASON_ARCHIVED_PLACEHOLDERS};
 use mintmark_tlog::tile::TILE_WIDTH;
@@ -59,7 +60,7 @@ impl ArchivedPlaceholders {
 /// This is not reported as tampering, because the record reaches the archive one checkpoint after the placeholder.
 fn unrecorded_error(index: u64) -> Failure {
     let what = format!("event {index} is missing from the archive");
-    Failure::new("MM-3504", Exit::NotFound, what)
+    Failure::new(code::LOG_MISSING, what)
         .with_reason("only its hash remains, and the log does not record that it was erased")
         .with_next_step(
             "if the archive is new, try again after its next upload; otherwise, restore the event's bundle from a \

@@ -15,6 +15,7 @@ use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_events::gap::overlaps;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::{Gap, Leaf};
 use mintmark_records::erased::{is_erased, is_lost_leaf_placeholder};
 use mintmark_tlog::leaf_hash;
@@ -108,7 +109,7 @@ pub fn prove_svid<'a>(
             return Err(leaf::undecoded_error(what));
         }
         if erased.count > 0 {
-            return Err(Failure::new("MM-3504", Exit::NotFound, what)
+            return Err(Failure::new(code::LOG_MISSING, what)
             .with_reason(format!(
                 "events from the time of its issuance were erased or lost ({} in total); only their hashes remain",
                 erased.count
@@ -130,7 +131,7 @@ pub fn prove_svid<'a>(
 
 fn not_logged_error(svid: &LoggedSvid, size: u64, verifier: &NoteVerifier) -> Failure {
     let what = format!("{} is not in the log", svid.file.display());
-    Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
+    Failure::new(code::NOT_IN_LOG, what).with_reason(format!(
         "none of the {size} events in {} records its issuance",
         verifier.name()
     ))
@@ -144,7 +145,7 @@ fn gap_error(what: String, gap: &Gap, svid: &LoggedSvid) -> Failure {
             svid.file.display()
         ),
     };
-    Failure::new("MM-3504", Exit::NotFound, what)
+    Failure::new(code::LOG_MISSING, what)
         .with_reason(describe_gap(gap))
         .with_next_step(next)
 }
@@ -214,7 +215,7 @@ pub fn prove_leaf(
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let what = format!("no checkpoint includes event {index} yet");
-        Err(Failure::new("MM-3509", Exit::NotFound, what).with_next_step("try again in a minute"))
+        Err(Failure::new(code::NOT_IN_LOG, what).with_next_step("try again in a minute"))
     })
 }
 

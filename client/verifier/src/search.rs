@@ -242,7 +242,7 @@ async fn receive(
 
 /// Older servers have no index, and a new server may still be building it.
 fn lacks_index(status: &tonic::Status) -> bool {
-    let is_building = status.message().contains(&code::NOT_READY.to_string());
+    let is_building = code::Code::find(status.message()) == Some(code::NOT_READY);
     status.code() == Code::Unimplemented || status.code() == Code::Unavailable && is_building
 }
 

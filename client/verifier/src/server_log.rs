@@ -6,7 +6,8 @@
 use mintmark_client::BoxFuture;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_records::erased::{is_erased, is_lost_leaf_placeholder, stored_hash};
 use mintmark_tlog::checked_tiles::edge_tiles;
@@ -169,7 +170,7 @@ async fn rebuild(
             "the published checkpoint covers only {} events",
             signed.size
         );
-        return Err(Failure::new("MM-3568", Exit::Unavailable, what)
+        return Err(Failure::new(code::LOG_OUTDATED, what)
             .with_reason(describe_drop(start))
             .with_next_step(
                 "try again; if that fails, run `mintmark doctor` to check the witnesses",
@@ -322,19 +323,19 @@ impl RebuiltTrees {
 /// tampering.
 fn partial() -> Failure {
     Failure::new(
-        "MM-3603",
-        Exit::Denied,
+        code::LOG_OUT_OF_SCOPE,
         "your role can read only part of the log",
     )
 }
 
 fn broken(what: &str) -> Failure {
-    Failure::new("MM-3501", Exit::Unhealthy, what)
+    Failure::new(code::LOG_INVALID, what)
         .with_next_step("back up the server's data first, then compare it with the other servers")
 }
 
 #[cfg(test)]
 mod tests {
+    use mintmark_client::failure::Exit;
     use mintmark_tlog::tree::leaf_hash;
     use prost::Message as _;
 

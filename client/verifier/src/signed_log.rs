@@ -9,7 +9,8 @@ use std::ops::Range;
 use futures_util::{StreamExt as _, stream};
 use mintmark_archive::layout::log_name;
 use mintmark_client::BoxFuture;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::LogInfo;
 use mintmark_records::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{
@@ -82,7 +83,7 @@ impl TileLeaves<'_> {
 
 /// The error for data that was altered or belongs to another log.
 pub fn tampered_log_error(description: impl Into<String>) -> Failure {
-    Failure::new("MM-3501", Exit::Unhealthy, description).with_next_step(
+    Failure::new(code::LOG_INVALID, description).with_next_step(
         "do not rely on this log; keep the data that you received, and fetch the log from another server or copy",
     )
 }
@@ -322,7 +323,7 @@ impl<'a> SignedLog<'a> {
             let place = self.source.display_name();
             let what =
                 format!("{place} is behind: it has {new} events, but the log previously had {old}");
-            return Err(Failure::new("MM-3568", Exit::Unavailable, what));
+            return Err(Failure::new(code::LOG_OUTDATED, what));
         }
         let proof = self.prove(|nodes| consistency_proof(nodes, old, new)).await;
         if proof.as_ref().is_err_and(is_absent)
@@ -401,7 +402,7 @@ impl TileLeaves<'_> {
 }
 
 fn forked(what: String) -> Failure {
-    Failure::new("MM-3507", Exit::Unhealthy, what)
+    Failure::new(code::LOG_REWRITTEN, what)
 }
 
 #[derive(Default)]

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::{BaseUrl, BaseUrlError};
 use mintmark_runtime::http::web::{Redirects, Retries, WebClient};
@@ -51,12 +52,12 @@ impl WebLog {
         host: &Host,
     ) -> Result<Self, Failure> {
         let base: BaseUrl = url.parse().map_err(|why: BaseUrlError| {
-            Failure::new("MM-3505", Exit::Usage, format!("{url} {why}"))
+            Failure::new(code::LOG_URL_INVALID, format!("{url} {why}"))
         })?;
         if base.is_https() {
             third_party_config(host, base.host_and_port(), roots.clone()).map_err(|error| {
                 let what = "no CA certificate is available to verify the web server";
-                Failure::new("MM-3505", Exit::Usage, what)
+                Failure::new(code::LOG_URL_INVALID, what)
                     .with_cause(&error)
                     .with_next_step("specify its CA certificate with --ca FILE")
             })?;
@@ -114,6 +115,6 @@ impl WebLog {
 
     fn failed(&self, name: &str) -> Failure {
         let what = format!("cannot get {}/{name}", self.url);
-        Failure::new("MM-3506", Exit::Unavailable, what)
+        Failure::new(code::LOG_UNAVAILABLE, what)
     }
 }

@@ -4,8 +4,9 @@
 
 use std::path::Path;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_tlog::note::{NoteVerifier, SignedNote};
 use mintmark_tlog::witness_policy::WitnessPolicy;
 use serde::Serialize;
@@ -28,7 +29,7 @@ impl WitnessQuorum {
     pub fn parse(path: &Path, content: &[u8]) -> Result<Self, Failure> {
         let policy = WitnessPolicy::parse(content).map_err(|error| {
             let what = format!("{} is not a valid witness policy", path.display());
-            Failure::new("MM-3565", Exit::Usage, what).with_cause(&error)
+            Failure::new(code::LOG_POLICY_INVALID, what).with_cause(&error)
         })?;
         Ok(Self(Some(policy)))
     }
@@ -53,7 +54,7 @@ impl WitnessQuorum {
         let mut logs = policy.logs().iter();
         if !policy.logs().is_empty() && !logs.any(|one| one.key == *log_verifier) {
             let what = format!("the policy does not accept the log {}", log_verifier.name());
-            return Err(Failure::new("MM-3567", Exit::Unhealthy, what));
+            return Err(Failure::new(code::LOG_NOT_IN_POLICY, what));
         }
         let wrong = |error: &dyn std::error::Error| {
             tampered_log_error("the checkpoint's cosignatures do not verify").with_cause(error)
@@ -76,7 +77,7 @@ impl WitnessQuorum {
         }
         let what = "too few witnesses have cosigned the checkpoint";
         let missing = format!("no cosignature from {}", missing.join(", "));
-        Err(Failure::new("MM-3566", Exit::Unhealthy, what).with_reason(missing))
+        Err(Failure::new(code::TOO_FEW_WITNESSES, what).with_reason(missing))
     }
 }
 
@@ -93,6 +94,7 @@ pub fn format_cosigners(cosigners: &[Cosigner]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mintmark_client::failure::Exit;
     use mintmark_tlog::Checkpoint;
     use mintmark_tlog::cosignature::WitnessSigner;
     use mintmark_tlog::note::NoteSigner;

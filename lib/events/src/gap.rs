@@ -4,9 +4,6 @@ use std::ops::Range;
 
 use mintmark_proto::mintmark::audit::v1::{Gap, GapKind};
 
-/// Distinguishes a server's error about one archived object from an outage, which has the same error code.
-pub const DAMAGED_OBJECT_TEXT: &str = "is missing or damaged";
-
 /// Returns a gap whose times are unknown.
 #[must_use]
 pub fn gap_of(kind: GapKind, events: Range<u64>) -> Gap {

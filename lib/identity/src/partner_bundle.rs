@@ -36,18 +36,3 @@ pub fn parse_bundle(
     });
     Ok((bundle, skipped.chain(unsupported).collect()))
 }
-
-/// Returns true if the recorded problem will persist across retries until an operator supplies a new bundle or CA.
-///
-/// Problems are stored in the state as text, and may have been recorded by servers running earlier releases.
-#[must_use]
-pub fn is_trust_problem(problem: &str) -> bool {
-    const MARKERS: [&str; 5] = [
-        "UnknownIssuer",
-        "BadSignature",
-        "Svid(Signature)",
-        "an older bundle",
-        "there is no bundle of",
-    ];
-    MARKERS.iter().any(|marker| problem.contains(marker))
-}

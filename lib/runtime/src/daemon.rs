@@ -26,9 +26,6 @@ use crate::task::Tasks;
 use crate::task::periodic::LoopWaker;
 use crate::telemetry::{LogControl, LogFormat, LoggingError, flush_log, init_logging, log_panics};
 
-/// `EX_USAGE` from sysexits. Service managers do not restart a daemon that exits with it.
-pub const EXIT_USAGE: u8 = 64;
-
 /// The process-level settings of a daemon's configuration.
 pub trait DaemonConfig {
     /// Returns the log format.

@@ -1,4 +1,4 @@
-//! Formats errors with their causes, and extracts stable error codes.
+//! Formats errors with their causes.
 //!
 //! A cause is omitted if its message already appears in the text.
 
@@ -10,21 +10,8 @@ use rustls::CertificateError;
 
 const CLOCK_HINT: &str = "check this host's clock, and the peer's";
 
-/// The prefix of a stable error code, and the number of digits after it.
-const CODE_PREFIX_AND_DIGITS: (&str, usize) = ("MM-", 4);
 /// The separator between an error and its cause.
 const CAUSE_SEPARATOR: &str = ": ";
-
-/// Returns the first stable code, such as `MM-1203`, in an error message.
-#[must_use]
-pub fn find_error_code(text: &str) -> Option<&str> {
-    let (prefix, digits) = CODE_PREFIX_AND_DIGITS;
-    text.match_indices(prefix).find_map(|(at, _)| {
-        let code = text.get(at..)?.get(..prefix.len().saturating_add(digits))?;
-        let number = code.strip_prefix(prefix)?;
-        number.bytes().all(|b| b.is_ascii_digit()).then_some(code)
-    })
-}
 
 /// Formats an error and all its causes as one line.
 #[must_use]
@@ -89,18 +76,6 @@ mod tests {
         Layer {
             words: first,
             source,
-        }
-    }
-
-    #[test]
-    fn a_code_is_found_wherever_it_stands() {
-        assert_eq!(
-            find_error_code("no identity issued (MM-2003)"),
-            Some("MM-2003")
-        );
-        assert_eq!(find_error_code("MM-x: MM-1203: no entry"), Some("MM-1203"));
-        for none in ["", "MM-", "MM-12", "MM-é123"] {
-            assert_eq!(find_error_code(none), None, "{none}");
         }
     }
 

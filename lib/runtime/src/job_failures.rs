@@ -7,9 +7,6 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Marks a backup failure that is not caused by the backup directory, and therefore needs different advice.
-pub const BACKUP_SOURCE_PROBLEM: &str = "the server could not complete it";
-
 /// A background job that can fail. `mintmark doctor` identifies each job by its ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerJob {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mintmark_proto::statement::STATEMENT_REFUSED;
+use mintmark_proto::code;
 use mintmark_runtime::grpc::status::describe_with_causes;
 use mintmark_runtime::{backoff::Backoff, error_text};
 use tonic::Status;
@@ -116,7 +116,7 @@ impl AttemptFailure {
                 Self::Refused(RefusalReason::temporary(reason))
             }
             // An outdated server denied the agent.
-            _ if mintmark_error_code(status) == Some(STATEMENT_REFUSED.to_string()) => {
+            _ if mintmark_error_code(status) == Some(code::STATEMENT_REFUSED) => {
                 Self::Refused(RefusalReason::temporary(status.message().to_owned()))
             }
             _ => Self::Retryable(reason),
@@ -131,7 +131,7 @@ impl AttemptFailure {
             | Self::KeyMismatch(reason)
             | Self::EvidenceUnconfirmed(reason) => Ok(reason),
             Self::Refused(refused) => Ok(refused.to_string()),
-            Self::Overloaded(_) => Ok("the server is overloaded (MM-1311)".to_owned()),
+            Self::Overloaded(_) => Ok(format!("the server is overloaded ({})", code::OVERLOADED)),
             Self::SvidInvalid => Ok("it is no longer valid".to_owned()),
             Self::Fatal(error) => Err(error),
         }

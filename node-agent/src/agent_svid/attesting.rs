@@ -21,15 +21,8 @@ use crate::{
     code,
     connection::failure::Failure,
     csr::KeyWithCsr,
-    grpc_status::{
-        SVID_SUPERSEDED_CODE, agent_denial, is_classical_key_refused, mintmark_error_code,
-    },
+    grpc_status::{agent_denial, is_classical_key_refused, mintmark_error_code},
 };
-
-/// Error code for evidence that cannot be confirmed because its verifier is unavailable.
-const EVIDENCE_UNCONFIRMED_CODE: &str = "MM-1327";
-/// Error code for a method that is available only once the cluster's upgrade is finished.
-const UPGRADE_UNFINISHED_CODE: &str = "MM-1219";
 
 impl AgentSvidManager {
     pub(super) fn can_reattest(&self) -> bool {
@@ -152,11 +145,11 @@ impl AgentSvidManager {
         if agent_denial(status) == Some(AgentDenial::Banned) {
             return self.handle_denial(AgentDenial::Banned, status);
         }
-        match mintmark_error_code(status).as_deref() {
-            Some(EVIDENCE_UNCONFIRMED_CODE) => {
+        match mintmark_error_code(status) {
+            Some(code::EVIDENCE_UNCONFIRMED) => {
                 AttemptFailure::EvidenceUnconfirmed(describe_with_causes(status))
             }
-            Some(code) if code == code::NOTHING_TO_ATTEST_WITH.to_string() => {
+            Some(code::NOTHING_TO_ATTEST_WITH) => {
                 AttemptFailure::EvidenceUnconfirmed(status.message().to_owned())
             }
             _ => AttemptFailure::from_status(status),
@@ -183,7 +176,7 @@ async fn attest_on_any_server(
     let chain = manager.call(|connection| async move {
         let outcome = attest(attestor, payload, connection.channel, key).await;
         outcome.inspect_err(|status| {
-            if mintmark_error_code(status).as_deref() == Some(EVIDENCE_UNCONFIRMED_CODE) {
+            if mintmark_error_code(status) == Some(code::EVIDENCE_UNCONFIRMED) {
                 unconfirmed.get_or_init(|| status.clone());
             }
         })
@@ -194,16 +187,28 @@ async fn attest_on_any_server(
     })
 }
 
-/// Returns true if the same evidence will never be accepted. A rejection is not final if a concurrent request to
-/// another server has just succeeded.
+/// Returns true if the same evidence will never be accepted. That stops the agent, so any code that is not listed,
+/// including one from a newer server, leads to a retry.
 fn is_final(status: &Status) -> bool {
-    let code = mintmark_error_code(status);
-    let passes = |code: &str| {
-        code.starts_with("MM-13")
-            || [SVID_SUPERSEDED_CODE, UPGRADE_UNFINISHED_CODE].contains(&code)
-            // A metadata service may be unavailable at boot.
-            || code == code::NOTHING_TO_ATTEST_WITH.to_string()
-    };
+    const FINAL_CODES: &[code::Code] = &[
+        code::UNAUTHENTICATED,
+        code::DENIED,
+        code::AGENT_BANNED,
+        code::AGENT_EXPIRED,
+        code::AGENT_NOT_ATTESTED,
+        code::CLASSICAL_CALLER,
+        code::INVALID_ARGUMENT,
+        code::NOT_FOUND,
+        code::ALREADY_EXISTS,
+        code::CONFLICT,
+        code::CSR_REFUSED,
+        code::TOKEN_USED,
+        code::TOKEN_UNKNOWN,
+        code::NOT_AUTHORIZED,
+        code::EVIDENCE_REFUSED,
+        code::EVIDENCE_USED,
+        code::TPM_NOT_ENROLLED,
+    ];
     matches!(
         status.code(),
         Code::InvalidArgument
@@ -212,5 +217,20 @@ fn is_final(status: &Status) -> bool {
             | Code::AlreadyExists
             | Code::FailedPrecondition
             | Code::Unauthenticated
-    ) && !code.as_deref().is_some_and(passes)
+    ) && mintmark_error_code(status).is_none_or(|code| FINAL_CODES.contains(&code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grpc_status::tests::denied;
+
+    #[test]
+    fn a_temporary_or_unknown_code_does_not_stop_the_agent() {
+        assert!(is_final(&denied("MM-1209")));
+        // A concurrent success, an unfinished upgrade, a lagging server, no metadata service, and a newer server.
+        for code in ["MM-1106", "MM-1219", "MM-1309", "MM-2029", "MM-1999"] {
+            assert!(!is_final(&denied(code)), "{code}");
+        }
+    }
 }

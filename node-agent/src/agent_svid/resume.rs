@@ -5,6 +5,7 @@
 
 use aws_lc_rs::digest;
 use mintmark_identity::{key_manager::SigningKey, secret::SecretBytes};
+use mintmark_proto::code;
 use mintmark_proto::mintmark::agent::v1::{GetResumeNonceRequest, IssuedX509, ResumeRequest};
 use mintmark_runtime::grpc::status::describe_with_causes;
 use tonic::{Code, Status};
@@ -17,10 +18,7 @@ use crate::{
     attestation::join_token::JoinTokenAttestor,
     connection::{Connection, agent_client},
     csr::KeyWithCsr,
-    grpc_status::{
-        SVID_SUPERSEDED_CODE, agent_denial, is_classical_key_refused, is_too_large,
-        mintmark_error_code,
-    },
+    grpc_status::{agent_denial, is_classical_key_refused, is_too_large, mintmark_error_code},
 };
 
 /// Domain separator for the proof's signature.
@@ -168,12 +166,12 @@ fn prove(
 /// superseded SVID means that another server has just resumed the agent.
 fn is_refusal(status: &Status) -> bool {
     let code = mintmark_error_code(status);
-    let passes = matches!(code.as_deref(), Some("MM-1210" | SVID_SUPERSEDED_CODE));
+    let is_temporary = matches!(code, Some(code::NONCE_REFUSED | code::AGENT_NOT_ACTIVE));
     let codes = [
         Code::PermissionDenied,
         Code::Unauthenticated,
         Code::NotFound,
         Code::InvalidArgument,
     ];
-    codes.contains(&status.code()) && !passes || is_classical_key_refused(status)
+    codes.contains(&status.code()) && !is_temporary || is_classical_key_refused(status)
 }

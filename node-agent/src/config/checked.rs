@@ -332,7 +332,7 @@ pub struct ConfigFaults(pub Vec<ConfigFault>);
 
 impl fmt::Display for ConfigFaults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: invalid configuration", code::CONFIG_INVALID)?;
+        write!(f, "{}: invalid configuration", code::AGENT_CONFIG_INVALID)?;
         for fault in &self.0 {
             write!(f, "\n  {}: {}", fault.key, fault.problem)?;
         }

@@ -166,7 +166,7 @@ impl PodSockets {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
                     let (pod, error) = (volume.pod_uid(), describe_with_causes(&error));
-                    tracing::error!(code = %code::CANNOT_LISTEN, pod, error, "failed to open the pod's socket");
+                    tracing::error!(code = %code::AGENT_CANNOT_LISTEN, pod, error, "failed to open the pod's socket");
                 }
             }
         }

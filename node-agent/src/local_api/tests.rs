@@ -37,7 +37,9 @@ fn one_user_cannot_take_the_streams_of_another() {
     let refused = streams.open("uid 1").unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     assert_eq!(
-        grpc_status::mintmark_error_code(&refused).unwrap(),
+        grpc_status::mintmark_error_code(&refused)
+            .unwrap()
+            .to_string(),
         "MM-2006"
     );
     let other = streams.open("uid 2").unwrap();
@@ -259,7 +261,10 @@ async fn wle_17_a_process_that_died_gets_no_push() {
     scene.renew(200);
     let end = next(&mut stream).await.unwrap_err();
     assert_eq!(end.code(), Code::Unavailable);
-    assert_eq!(grpc_status::mintmark_error_code(&end).unwrap(), "MM-2004");
+    assert_eq!(
+        grpc_status::mintmark_error_code(&end).unwrap().to_string(),
+        "MM-2004"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -355,7 +360,10 @@ async fn a_process_that_died_before_its_first_message_gets_none() {
         .cache
         .update(|state| put_svid(state, cached_svid(&late, 170, 500, 1_100)));
     let end = next(&mut stream).await.unwrap_err();
-    assert_eq!(grpc_status::mintmark_error_code(&end).unwrap(), "MM-2004");
+    assert_eq!(
+        grpc_status::mintmark_error_code(&end).unwrap().to_string(),
+        "MM-2004"
+    );
 }
 
 #[tokio::test]
@@ -371,7 +379,10 @@ async fn a_denied_agent_an_ended_entry_and_a_stopping_agent_end_streams() {
     assert_eq!(
         (
             end.code(),
-            grpc_status::mintmark_error_code(&end).unwrap().as_str()
+            grpc_status::mintmark_error_code(&end)
+                .unwrap()
+                .to_string()
+                .as_str()
         ),
         (Code::PermissionDenied, "MM-2011")
     );
@@ -409,7 +420,10 @@ async fn a_denied_agent_an_ended_entry_and_a_stopping_agent_end_streams() {
     assert!(is_silent(&mut stream).await);
     scene.drain.start(Duration::from_secs(1));
     let end = next(&mut stream).await.unwrap_err();
-    assert_eq!(grpc_status::mintmark_error_code(&end).unwrap(), "MM-2014");
+    assert_eq!(
+        grpc_status::mintmark_error_code(&end).unwrap().to_string(),
+        "MM-2014"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -208,7 +208,7 @@ async fn a_broker_names_workloads_only_in_the_ways_that_it_may() {
     let mut client = client(&bed).await;
     for status in refusals(&mut client, process(workload.id())).await {
         assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2016");
+        assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2016");
         assert!(status.message().contains("`references`"), "{status}");
     }
 }
@@ -284,7 +284,7 @@ async fn bra_04_45_46_n1_a_stream_ends_with_its_process_and_no_other_process_tak
     assert!(silent(&mut other).await, "the connection serves others");
     let again = x509(&mut client, process(pid)).await.unwrap_err();
     assert_eq!(again.code(), Code::NotFound, "{again}");
-    assert_eq!(mintmark_error_code(&again).unwrap(), "MM-2017");
+    assert_eq!(mintmark_error_code(&again).unwrap().to_string(), "MM-2017");
 }
 
 #[tokio::test(start_paused = true)]
@@ -310,9 +310,13 @@ async fn what_is_taken_from_a_workload_or_its_broker_ends_the_streams() {
     wait_state(&agent, |state| state.entries.len() == 1).await;
     let (status, _) = ends(&mut of_two).await;
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-    assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2016");
+    assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2016");
     for status in refusals(&mut client, process(two.id())).await {
-        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2016", "{status}");
+        assert_eq!(
+            mintmark_error_code(&status).unwrap().to_string(),
+            "MM-2016",
+            "{status}"
+        );
     }
 }
 
@@ -374,7 +378,7 @@ async fn bra_53_69_without_an_identity_there_is_an_error_and_no_empty_answer() {
             "WORKLOAD_NOT_ENTITLED",
             "{status}"
         );
-        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2003");
+        assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2003");
     }
 }
 
@@ -470,14 +474,14 @@ async fn a_broker_has_a_share_of_streams_and_requests() {
     next(&mut stream).await.unwrap();
     let refused = x509(&mut client, reference.clone()).await.unwrap_err();
     assert_eq!(
-        mintmark_error_code(&refused).unwrap(),
+        mintmark_error_code(&refused).unwrap().to_string(),
         "MM-2006",
         "{refused}"
     );
     let too_often = async {
         loop {
             let refused = x509(&mut client, reference.clone()).await.unwrap_err();
-            if mintmark_error_code(&refused).unwrap() == "MM-2018" {
+            if mintmark_error_code(&refused).unwrap().to_string() == "MM-2018" {
                 return refused;
             }
         }

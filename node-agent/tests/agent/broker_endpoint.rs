@@ -128,7 +128,7 @@ async fn bre_02_04_05_12_every_request_over_mutual_tls_says_that_it_is_for_a_bro
     for header in wrong {
         for status in call_all(&channel, header, workload.id()).await {
             assert_eq!(status.code(), Code::InvalidArgument, "{header:?}: {status}");
-            assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2001");
+            assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2001");
         }
     }
     let health = HealthCheckRequest::default();
@@ -247,7 +247,7 @@ async fn bre_n2_bra_26_a_workload_that_is_no_broker_is_told_so_and_gets_nothing(
     let header = ("broker.spiffe.io", &["true"][..]);
     for status in call_all(&channel, header, workload.id()).await {
         assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2016");
+        assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2016");
         assert!(status.message().contains("broker.clients"), "{status}");
     }
 }

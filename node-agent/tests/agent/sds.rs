@@ -296,7 +296,7 @@ async fn istios_root_name_can_mean_all_bundles_and_its_file_names_get_advice() {
 
     let mut envoy = Envoy::open(&bed, request(&["file-root:system"])).await;
     let status = envoy.next().await.unwrap_err();
-    assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2010");
+    assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2010");
     assert!(status.message().contains("upgrade Istio"), "{status}");
 }
 
@@ -471,7 +471,7 @@ async fn unknown_names_and_other_types_are_invalid_arguments() {
         let mut envoy = Envoy::open(&bed, request(&["default", name])).await;
         let status = envoy.next().await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{name}");
-        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2010");
+        assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2010");
     }
     let other = DiscoveryRequest {
         type_url: "type.googleapis.com/envoy.config.cluster.v3.Cluster".into(),

@@ -199,7 +199,7 @@ async fn wla_13_empty_mandatory_fields_and_malformed_ids_are_invalid_arguments()
         let status = answer.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{number}: {status}");
         assert_eq!(
-            mintmark_error_code(&status).unwrap(),
+            mintmark_error_code(&status).unwrap().to_string(),
             "MM-2002",
             "{number}: {status}"
         );
@@ -439,7 +439,10 @@ async fn a_workload_acts_for_a_person_only_while_that_person_lets_it() {
     let person = format!("{OWN}/mintmark/operator/{}", "ab".repeat(16));
     let refused = fetch_jwt(&bed, &["x"], &person).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert_eq!(mintmark_error_code(&refused).unwrap(), "MM-2003");
+    assert_eq!(
+        mintmark_error_code(&refused).unwrap().to_string(),
+        "MM-2003"
+    );
     assert!(refused.message().contains(&format!("{OWN}/a")));
 
     let delegate = |person: &str| {
@@ -543,7 +546,7 @@ async fn a_cached_token_outlives_the_servers_but_not_itself() {
     );
     let status = fetch_jwt(&bed, &["uncached"], "").await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
-    assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2009");
+    assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2009");
     bed.clock.advance(Duration::from_secs(101));
     let status = fetch_jwt(&bed, &["x"], "").await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
@@ -617,7 +620,11 @@ async fn wla_38_39_41_a_token_that_breaks_a_rule_is_refused_until_its_trust_doma
     ] {
         let status = validate(&bed, audience, token).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{what}: {status}");
-        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2008", "{what}");
+        assert_eq!(
+            mintmark_error_code(&status).unwrap().to_string(),
+            "MM-2008",
+            "{what}"
+        );
         assert!(
             !status.message().contains(token),
             "{what}: the token is not repeated"
@@ -840,7 +847,11 @@ async fn wla_38_every_rule_of_jwt_svids_is_applied_to_a_token_of_the_right_key()
     for token in headers.iter().chain(&bodies).chain(&shapes) {
         let status = validate(&bed, "here", token).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{token}: {status}");
-        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2008", "{token}");
+        assert_eq!(
+            mintmark_error_code(&status).unwrap().to_string(),
+            "MM-2008",
+            "{token}"
+        );
     }
 }
 
@@ -863,7 +874,10 @@ async fn one_user_cannot_have_tokens_made_without_end() {
         "only {made}: a service may have many verifiers"
     );
     assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert_eq!(mintmark_error_code(&refused).unwrap(), "MM-2015");
+    assert_eq!(
+        mintmark_error_code(&refused).unwrap().to_string(),
+        "MM-2015"
+    );
     // Cached JWT-SVIDs and the X.509-SVID do not count against the limit.
     let last = format!("audience-{}", made - 1);
     fetch_jwt(&bed, &[&last], "").await.unwrap();

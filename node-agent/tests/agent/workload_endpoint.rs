@@ -134,7 +134,7 @@ async fn wle_08_19_anything_but_exactly_one_true_is_refused_before_attestation()
                 "{method} {values:?}: {status}"
             );
             assert_eq!(
-                mintmark_error_code(&status).unwrap(),
+                mintmark_error_code(&status).unwrap().to_string(),
                 "MM-2001",
                 "{method} {values:?}"
             );
@@ -142,7 +142,9 @@ async fn wle_08_19_anything_but_exactly_one_true_is_refused_before_attestation()
     }
     for (method, status) in call_all(&channel, &["true"]).await {
         assert_ne!(
-            mintmark_error_code(&status).as_deref(),
+            mintmark_error_code(&status)
+                .map(|code| code.to_string())
+                .as_deref(),
             Some("MM-2001"),
             "{method}"
         );
@@ -357,7 +359,11 @@ async fn wle_n1_before_the_first_update_the_answer_is_unavailable_and_then_all_i
     for (method, status) in call_all(&bed.channel(), &["true"]).await {
         if !method.contains("wit") {
             assert_eq!(status.code(), Code::Unavailable, "{method}: {status}");
-            assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2005", "{method}");
+            assert_eq!(
+                mintmark_error_code(&status).unwrap().to_string(),
+                "MM-2005",
+                "{method}"
+            );
         }
     }
     bed.restart_server().await;
@@ -373,7 +379,7 @@ async fn wle_n2_wla_42_the_wit_profile_is_unimplemented_after_the_header_check()
     for (method, status) in call_all(&bed.channel(), &["true"]).await {
         if method.contains("wit") {
             assert_eq!(status.code(), Code::Unimplemented, "{method}");
-            assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2007");
+            assert_eq!(mintmark_error_code(&status).unwrap().to_string(), "MM-2007");
         }
     }
     for (method, status) in call_all(&bed.channel(), &[]).await {
@@ -395,7 +401,10 @@ async fn one_user_cannot_open_more_streams_than_its_share() {
     next(&mut second).await.unwrap();
     let refused = bed.x509().await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert_eq!(mintmark_error_code(&refused).unwrap(), "MM-2006");
+    assert_eq!(
+        mintmark_error_code(&refused).unwrap().to_string(),
+        "MM-2006"
+    );
     drop(first);
     // The place is free when the agent notices the end of the stream.
     let again = async {

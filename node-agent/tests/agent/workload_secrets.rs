@@ -34,13 +34,23 @@ async fn a_program_gets_the_secrets_of_its_entries_and_no_others() {
     for name in ["others", "missing"] {
         let refused = watch(&bed, name).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied);
-        assert_eq!(mintmark_error_code(&refused).as_deref(), Some("MM-2010"));
+        assert_eq!(
+            mintmark_error_code(&refused)
+                .map(|code| code.to_string())
+                .as_deref(),
+            Some("MM-2010")
+        );
     }
     let mut without_header = WorkloadSecretsClient::new(bed.channel());
     let name = "mine".to_owned();
     let refused = without_header.watch_secret(WatchSecretRequest { name });
     let refused = within(refused).await.unwrap_err();
-    assert_eq!(mintmark_error_code(&refused).as_deref(), Some("MM-2001"));
+    assert_eq!(
+        mintmark_error_code(&refused)
+            .map(|code| code.to_string())
+            .as_deref(),
+        Some("MM-2001")
+    );
     assert_eq!(bed.world.secrets.released(), 1);
 }
 

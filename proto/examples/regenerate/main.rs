@@ -1,6 +1,7 @@
-//! `cargo run -p mintmark-proto --example regenerate`: regenerates `src/gen` after a change under `proto/`.
-//! `tests/bootstrap.rs` checks that the committed files match.
+//! `cargo run -p mintmark-proto --example regenerate`: regenerates `src/gen` from `proto/`, and
+//! `docs/errors.md` from the table of error codes. Tests check that the committed files match.
 
+mod error_page;
 mod generate;
 mod services;
 
@@ -12,6 +13,7 @@ use std::path::Path;
 )]
 fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let crate_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    std::fs::write(crate_dir.join("../docs/errors.md"), error_page::render())?;
     let out = crate_dir.join("src/gen");
     std::fs::create_dir_all(&out)?;
     for stale in generate::files_under(&out)? {

@@ -22,7 +22,7 @@ use mintmark_proto::code;
 use mintmark_proto::code::Code;
 use mintmark_proto::convert::ConvertError;
 use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
-use mintmark_proto::header::ERROR_DOMAIN;
+use mintmark_proto::header::{DAMAGED_OBJECT_KEY, ERROR_DOMAIN};
 use mintmark_proto::mintmark::raft::v1::Refusal;
 use mintmark_proto::spire::types::permission_denied_details::Reason;
 use mintmark_proto::spire::types::{PermissionDeniedDetails, Status as ItemStatus};
@@ -205,6 +205,11 @@ pub enum ApiError {
     AuditDropped(u64),
     #[error("these audit events are in the archive, but {0}; run `mintmark doctor` for details")]
     AuditArchive(String),
+    #[error(
+        "these audit events are in the archive, but its object {0} is missing or damaged; run `mintmark doctor` for \
+         details"
+    )]
+    AuditObjectDamaged(String),
     /// The bundle of another trust domain was not refreshed.
     #[error(transparent)]
     RefreshBundle(#[from] RefreshError),
@@ -285,7 +290,9 @@ impl ApiError {
             Self::OutsideAuditLog { .. } => (code::AUDIT_RANGE, GrpcCode::OutOfRange),
             Self::NoCheckpoint => (code::NO_CHECKPOINT, GrpcCode::NotFound),
             Self::AuditDropped(_) => (code::AUDIT_DROPPED, GrpcCode::OutOfRange),
-            Self::AuditArchive(_) => (code::AUDIT_ARCHIVE, GrpcCode::Unavailable),
+            Self::AuditArchive(_) | Self::AuditObjectDamaged(_) => {
+                (code::AUDIT_ARCHIVE, GrpcCode::Unavailable)
+            }
             Self::LeavesMissing(_) => (code::LEAVES_MISSING, GrpcCode::Unavailable),
             // SPIRE's CLI prints the message, and its clients check the code.
             Self::RefreshBundle(RefreshError::NoEndpoint(_)) => {
@@ -365,6 +372,9 @@ impl ApiError {
 
     /// Returns the machine-readable details that a client needs to continue.
     fn metadata(&self) -> BTreeMap<String, String> {
+        if let Self::AuditObjectDamaged(path) = self {
+            return [(DAMAGED_OBJECT_KEY.to_owned(), path.clone())].into();
+        }
         let Self::ApprovalNeeded { request, until, .. } = self else {
             return BTreeMap::new();
         };

@@ -22,7 +22,6 @@ use mintmark_audit::published::{HASH_WAIT_MAX, LogClient, PublishedLog, TileErro
 use mintmark_audit::released::THROTTLE_WAIT_MAX;
 use mintmark_audit::search::{SearchBatch, SearchError, accepted_losses};
 use mintmark_audit::tail::{LeafChunk, LeavesError, TailError, TailRequest, read_when_stored};
-use mintmark_events::gap::DAMAGED_OBJECT_TEXT;
 use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_runtime::task::Tasks;
@@ -422,10 +421,10 @@ impl From<LeavesError> for ApiError {
             LeavesError::Store(error) => Self::Internal(error.to_string()),
             LeavesError::Dropped { first_available } => Self::AuditDropped(first_available),
             // The store's own errors name its address, which unauthenticated callers must not learn.
-            LeavesError::Archive(error) => Self::AuditArchive(match error.damaged_path() {
-                Some(path) => format!("its object {path} {DAMAGED_OBJECT_TEXT}"),
-                None => "this server cannot read it".to_owned(),
-            }),
+            LeavesError::Archive(error) => match error.damaged_path() {
+                Some(path) => Self::AuditObjectDamaged(path.to_owned()),
+                None => Self::AuditArchive("this server cannot read it".to_owned()),
+            },
             LeavesError::NoArchive => {
                 Self::AuditArchive("this server has no `[audit.archive]` section".to_owned())
             }

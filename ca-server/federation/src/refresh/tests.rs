@@ -4,10 +4,10 @@
 use mintmark_consensus::ProposeError;
 use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::bundle::BundleCertificate;
-use mintmark_identity::partner_bundle::is_trust_problem;
 use mintmark_identity::svid::x509::authority::post_quantum_authority;
 use mintmark_identity::svid::x509::{CaSubject, Serial};
 use mintmark_identity::validity::Validity;
+use mintmark_proto::legacy_messages::is_trust_problem;
 use mintmark_proto::mintmark::raft::v1::{PutFederation, RaiseFormat, RemoveFederation};
 use mintmark_proto::mintmark::state::v1::BundleEndpoint as EndpointRecord;
 use mintmark_runtime::task::Tasks;

@@ -139,7 +139,7 @@ async fn each_failure_has_its_own_error_and_costs_one_call() {
         let error = key.unwrap(&wrapped, b"server").await.unwrap_err();
         assert_eq!((error.kind, site.kek.calls()), (kind, before + 1));
         let text = error.to_string();
-        assert!(text.starts_with(kind.code()) && text.ends_with(kind.advice()));
+        assert!(text.starts_with(&kind.code().to_string()) && text.ends_with(kind.advice()));
     }
     site.kek.fail_with(None);
     site.kek.replace_key();

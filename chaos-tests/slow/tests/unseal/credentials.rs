@@ -112,7 +112,9 @@ fn a_login_that_would_fail_after_a_restart_is_reported_and_an_operator_can_retry
         let found = site.findings("a", "upstream");
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(
-            found[0].to_string().contains("next automatic login"),
+            found[0]
+                .to_string()
+                .contains("MM-1470: next automatic login"),
             "{found:?}"
         );
         site.run("a", "mintmark authority prepare x509");

@@ -12,10 +12,11 @@ use crate::duration::format_duration;
 use crate::output::Record;
 use crate::record;
 use crate::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{FixedClaims, FixedSubject, KeyType};
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::spire::types;
 use serde::{Deserialize, Serialize};
 
@@ -282,7 +283,7 @@ impl EntryDocument {
 
 fn seconds(field: &str, value: u32) -> Result<i32, Failure> {
     i32::try_from(value).map_err(|e| {
-        Failure::new("MM-3204", Exit::Usage, format!("{field} is too long")).with_cause(&e)
+        Failure::new(code::TTL_TOO_LONG, format!("{field} is too long")).with_cause(&e)
     })
 }
 

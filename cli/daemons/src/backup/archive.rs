@@ -9,9 +9,10 @@ use mintmark_backup::restore::archive::{
 };
 use mintmark_backup::restore::log_copy::{KnownLeaf, LogCopyError, LostPeriod};
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::LogInfo;
 use mintmark_state::State;
 
@@ -28,8 +29,7 @@ pub fn open(
     };
     let url = text.parse::<ArchiveUrl>().map_err(|error| {
         Failure::new(
-            "MM-3553",
-            Exit::Usage,
+            code::LOG_COPY_UNUSABLE,
             format!("{text} is not an archive URL"),
         )
         .with_cause(&error)
@@ -115,7 +115,7 @@ fn failure(error: ReadArchiveError) -> Failure {
         _ => "specify a sink's file instead, or accept the loss with --accept-lost-denials",
     };
     let what = "cannot determine the later changes from the audit archive";
-    Failure::new("MM-3553", Exit::Usage, what)
+    Failure::new(code::LOG_COPY_UNUSABLE, what)
         .with_cause(&error)
         .with_next_step(next_step)
 }

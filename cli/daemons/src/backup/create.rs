@@ -11,8 +11,9 @@ use mintmark_cli_common::record;
 use mintmark_client::LocalBoxFuture;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_state::FORMAT_POST_QUANTUM;
@@ -20,7 +21,7 @@ use mintmark_state::FORMAT_POST_QUANTUM;
 /// Catches mistyped and mixed keys before contacting the server.
 fn parse_recipients(texts: &[String]) -> Result<Vec<AgeRecipient>, Failure> {
     let invalid = |what: String, error: AgeKeyError| {
-        Failure::new("MM-3556", Exit::Usage, what).with_cause(&error)
+        Failure::new(code::RECIPIENT_INVALID, what).with_cause(&error)
     };
     let parse = |text: &String| {
         // The text may be very long, or a secret key.
@@ -45,7 +46,7 @@ fn check_server_supports(keys: &[AgeRecipient], status: &wire::Status) -> Result
             "the server runs release {}, which does not support post-quantum backup keys",
             status.version
         );
-        return Err(Failure::new("MM-3556", Exit::Usage, what).with_next_step(
+        return Err(Failure::new(code::RECIPIENT_INVALID, what).with_next_step(
             "until it is upgraded, use a key from `mintmark backup keygen FILE --classical`",
         ));
     }
@@ -61,7 +62,7 @@ pub fn create<'a>(
         let keys = parse_recipients(recipients)?;
         let unwritable = |error: &io::Error| {
             let what = format!("cannot write {}", file.display());
-            let failure = Failure::new("MM-3416", Exit::Failure, what).with_cause(error);
+            let failure = Failure::new(code::WRITE_FAILED, what).with_cause(error);
             if error.kind() == io::ErrorKind::AlreadyExists {
                 return failure.with_next_step(
                     "choose another name: the existing file may be an older backup",

@@ -6,8 +6,9 @@ use mintmark_backup::age::AgeIdentity;
 use mintmark_backup::age::passphrase::encrypt;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_runtime::disk::MODE_SECRET;
 
 use super::passphrase::NewPassphraseArgs;
@@ -20,12 +21,12 @@ pub fn keygen(
 ) -> Result<(), Failure> {
     if context.host.disk.exists(file).unwrap_or(false) {
         let what = format!("{} exists", file.display());
-        return Err(Failure::new("MM-3550", Exit::Conflict, what)
+        return Err(Failure::new(code::BACKUP_KEY_EXISTS, what)
             .with_reason("it may be the only key to your backups")
             .with_next_step("choose another name"));
     }
     let failed = |error: &dyn std::error::Error| {
-        Failure::new("MM-3000", Exit::Failure, "cannot generate a key").with_cause(error)
+        Failure::new(code::SETUP_FAILED, "cannot generate a key").with_cause(error)
     };
     let identity = match is_classical {
         true => AgeIdentity::generate_classical(&*context.host.entropy),

@@ -13,9 +13,10 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::time_format::DateOrAge;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_state::State;
 use tonic::transport::Channel;
 
@@ -380,11 +381,11 @@ impl From<LogCopyError> for ComparisonFailure {
 
 fn log_copy_failure(error: LogCopyError) -> Failure {
     let what = "cannot determine the later changes from the copy of the audit log";
-    let failure = Failure::new("MM-3553", Exit::Usage, what).with_cause(&error);
+    let failure = Failure::new(code::LOG_COPY_UNUSABLE, what).with_cause(&error);
     match error {
             LogCopyError::LogMismatch { .. } => {
                 let what = "the backup and the copy of the audit log belong to different clusters";
-                Failure::new("MM-3635", Exit::Unhealthy, what)
+                Failure::new(code::BACKUP_FOREIGN, what)
                     .with_cause(&error)
                     .with_next_step("compare the pin from `mintmark backup verify` with your cluster's pin; if the \
                          backup is yours, specify its audit log")

@@ -10,10 +10,11 @@ use mintmark_backup::restore::{ExaminedBackup, examine_backup};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_client::context::decode_text;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::remote::trust::parse_pin;
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::statement::TrustDomainKeyPin;
+use mintmark_proto::code;
 use zeroize::Zeroizing;
 
 use super::passphrase::PassphraseFileArgs;
@@ -66,7 +67,7 @@ impl BackupFileArgs {
         };
         let text = decode_text(&self.identity, &content)?;
         AgeIdentity::parse_file(&text)
-            .map_err(|error| Failure::new("MM-3551", Exit::Usage, what()).with_cause(&error))
+            .map_err(|error| Failure::new(code::BACKUP_KEY_INVALID, what()).with_cause(&error))
     }
 }
 
@@ -84,7 +85,7 @@ impl EncryptedBackup<'_> {
             return Ok(());
         }
         let what = format!("{} is not a file", self.file.display());
-        Err(Failure::new("MM-3003", Exit::Usage, what)
+        Err(Failure::new(code::FILE_UNREADABLE, what)
             .with_reason("a restore reads the backup twice: first to verify it, then to restore it")
             .with_next_step("save the backup to a file, and pass its path"))
     }
@@ -93,7 +94,7 @@ impl EncryptedBackup<'_> {
     pub async fn verify(&self) -> Result<ExaminedBackup, Failure> {
         let failed = |error: &BackupContentError| {
             let what = format!("cannot use {} as a backup", self.file.display());
-            Failure::new("MM-3552", Exit::Unhealthy, what)
+            Failure::new(code::BACKUP_INVALID, what)
                 .with_cause(error)
                 .with_next_step("use another copy of the file, or the matching key")
         };

@@ -7,7 +7,8 @@ use clap::Args;
 use mintmark_backup::age::passphrase::decrypt;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::hidden_input::prompt_hidden;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use zeroize::Zeroizing;
 
 /// Maximum passphrase length in bytes.
@@ -46,7 +47,7 @@ impl PassphraseFileArgs {
         };
         decrypt(content, &passphrase).map_err(|error| {
             let what = format!("cannot decrypt {}", key_path.display());
-            Failure::new("MM-3636", Exit::Usage, what)
+            Failure::new(code::WRONG_PASSPHRASE, what)
                 .with_cause(&error)
                 .with_next_step("rerun the command with the passphrase that protects the key")
         })
@@ -84,7 +85,7 @@ fn read(file: &Path, context: &Context) -> Result<Zeroizing<String>, Failure> {
 }
 
 fn unusable(why: &str) -> Failure {
-    Failure::new("MM-3636", Exit::Usage, "no passphrase was provided")
+    Failure::new(code::WRONG_PASSPHRASE, "no passphrase was provided")
         .with_reason(why)
         .with_next_step("enter it at a terminal, or use --passphrase-file with a file that has it on the first line")
 }

@@ -12,10 +12,11 @@ use mintmark_backup::restore::denials::LostDenial;
 use mintmark_backup::restore::log_copy::LostPeriod;
 use mintmark_cli_common::context::Context;
 use mintmark_client::LocalBoxFuture;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::duration::DurationText;
 use mintmark_identity::statement::TrustDomainKeyPin;
+use mintmark_proto::code;
 use mintmark_state::State;
 
 use super::federation_notice::restore_notice;
@@ -163,7 +164,7 @@ fn check_origin(
     {
         let what = "the backup does not belong to the configured cluster";
         let known = hex::encode(join.pin);
-        return Err(Failure::new("MM-3635", Exit::Unhealthy, what)
+        return Err(Failure::new(code::BACKUP_FOREIGN, what)
             .with_reason(format!("it was sealed by the key with pin {pin}, but `join.pin` is {known}"))
             .with_next_step(format!(
                 "restore a backup of the configured cluster. If its key has since been replaced, and the \
@@ -174,7 +175,7 @@ fn check_origin(
         return Ok(());
     }
     let what = "cannot verify that this backup belongs to your cluster";
-    Err(Failure::new("MM-3634", Exit::Usage, what)
+    Err(Failure::new(code::BACKUP_UNVERIFIED, what)
         .with_reason(format!(
             "it was sealed by the trust-domain key with pin {pin}, and an attacker who knows the backup public \
              key can create a backup of another cluster"
@@ -222,7 +223,7 @@ pub async fn check_no_server_runs(
         "the cluster is still running: {} is reachable at {}",
         first.name, first.address
     );
-    Err(Failure::new("MM-3554", Exit::Conflict, what)
+    Err(Failure::new(code::SERVER_STILL_RUNNING, what)
         .with_reason("restoring would create two clusters with the same identities")
         .with_next_step(
             "if the cluster has lost its quorum, stop every remaining server, including non-voters, and rerun \

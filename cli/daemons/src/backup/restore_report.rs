@@ -9,9 +9,10 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_state::State;
 
 use super::manual_steps::{describe_manual_denials, manual_steps};
@@ -84,7 +85,7 @@ pub fn with_remaining_steps(result: Record, manual: &[LostDenial], next: &str) -
 }
 
 pub fn restore_failure(error: &dyn std::error::Error) -> Failure {
-    Failure::new("MM-3555", Exit::Failure, "the cluster was not restored").with_cause(error)
+    Failure::new(code::RESTORE_FAILED, "the cluster was not restored").with_cause(error)
 }
 
 #[cfg(test)]

@@ -4,22 +4,15 @@
 use std::path::Path;
 
 use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
-use mintmark_cli_common::exit_message::read_exit_message;
+use mintmark_cli_common::exit_message::{final_error_code, read_exit_message};
 use mintmark_client::installation::Installation;
 use mintmark_doctor::finding::{Finding, Severity};
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 
 use crate::dev_cluster::existing_cluster::ExistingDevCluster;
 use crate::dev_cluster::layout::AGENT_NAME;
 use crate::service::last_exit_code;
-
-/// The exit code of a banned or evicted agent (`docs/errors.md`).
-const EXIT_DENIED: i32 = 77;
-/// Prefixes of the agent's final error, with their descriptions.
-const DENIALS: [(&str, &str); 2] = [
-    ("error[MM-2011]: ", "it is banned"),
-    ("error[MM-2012]: ", "it was evicted"),
-];
 
 /// Returns a finding if the stopped agent with this configuration was banned or evicted.
 pub fn finding(config_path: &Path, needs_token: bool, host: &Host) -> Option<Finding> {
@@ -36,7 +29,8 @@ pub fn finding(config_path: &Path, needs_token: bool, host: &Host) -> Option<Fin
     let reason = match log {
         Some(log) => denial(&read_exit_message(&log, &*host.disk))?,
         None if is_systemd_service(config_path)
-            && last_exit_code(DaemonRole::Agent) == Some(EXIT_DENIED) =>
+            && last_exit_code(DaemonRole::Agent)
+                == Some(code::LOCAL_AGENT_BANNED.exit_status().into()) =>
         {
             "it was banned or evicted"
         }
@@ -72,9 +66,12 @@ pub fn finding(config_path: &Path, needs_token: bool, host: &Host) -> Option<Fin
 /// restarted and the denial is ignored.
 fn denial(last_words: &str) -> Option<&'static str> {
     let mut lines = last_words.lines();
-    let first = lines.next()?;
-    let (_, reason) = DENIALS.iter().find(|(code, _)| first.starts_with(*code))?;
-    lines.all(|line| line.starts_with(' ')).then_some(*reason)
+    let reason = match final_error_code(lines.next()?)? {
+        code::LOCAL_AGENT_BANNED => "it is banned",
+        code::LOCAL_AGENT_EVICTED => "it was evicted",
+        _ => return None,
+    };
+    lines.all(|line| line.starts_with(' ')).then_some(reason)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use mintmark_doctor::checks::members;
 use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::portability::check_portable_anchor;
+use mintmark_proto::legacy_messages::is_login_paused;
 use mintmark_proto::mintmark::cluster::v1::Trouble;
 use mintmark_runtime::host::Host;
 use mintmark_signer::authority::upstream::watch::expires_soon;
@@ -17,7 +18,7 @@ pub async fn finding(config: &Config, host: &Host, reported: &[Finding]) -> Opti
     let mut own = reported
         .iter()
         .filter(|one| one.id == "upstream" && one.about == config.name);
-    if let Some(paused) = own.find(|one| one.what.contains("next automatic login")) {
+    if let Some(paused) = own.find(|one| is_login_paused(&one.what)) {
         return Some(Finding {
             severity: Severity::Critical,
             ..paused.clone()

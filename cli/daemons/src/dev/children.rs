@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use tokio::process::{Child, ChildStdin, Command};
 
 /// How long a daemon may take to drain before it is killed.
@@ -41,7 +42,7 @@ impl DaemonProcess {
         log: &std::fs::File,
     ) -> Result<Self, Failure> {
         let failed = |e: &std::io::Error| {
-            Failure::new("MM-3110", Exit::Failure, format!("cannot start {name}")).with_cause(e)
+            Failure::new(code::SPAWN_FAILED, format!("cannot start {name}")).with_cause(e)
         };
         let kept = log.try_clone().map_err(|e| failed(&e))?;
         let binary = std::env::current_exe().map_err(|e| failed(&e))?;

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use serde::Serialize;
 
 use crate::dev_cluster::cluster_options::ClusterOptions;
@@ -163,6 +164,6 @@ pub fn agent_config(
 
 fn to_toml<T: Serialize>(file: &T) -> Result<String, Failure> {
     toml::to_string(file).map_err(|e| {
-        Failure::new("MM-3104", Exit::Failure, "cannot write the configuration").with_cause(&e)
+        Failure::new(code::CONFIG_NOT_WRITTEN, "cannot write the configuration").with_cause(&e)
     })
 }

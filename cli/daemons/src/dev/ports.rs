@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::entropy::draw_u64;
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::{Address, Listener};
 
@@ -25,7 +26,7 @@ pub async fn pick_free_ports(host: &Host, count: usize) -> Result<Vec<String>, F
     for _ in 0..count {
         held.push(listen(host).await.map_err(|e| {
             let what = "cannot find free ports on 127.0.0.1";
-            Failure::new("MM-3111", Exit::Failure, what).with_cause(&e)
+            Failure::new(code::NO_FREE_PORT, what).with_cause(&e)
         })?);
     }
     Ok(held

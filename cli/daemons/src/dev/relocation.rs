@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::disk::{Disk, MODE_SECRET};
 use toml::Value;
 
@@ -52,7 +53,7 @@ fn rewrite(
         let path = layout.config_path(daemon);
         let failed = |e: &dyn std::error::Error| {
             let what = format!("cannot change {}", path.display());
-            Failure::new("MM-3103", Exit::Failure, what).with_cause(e)
+            Failure::new(code::DEV_WRITE_FAILED, what).with_cause(e)
         };
         let text = disk.read(&path).map_err(|e| failed(&e))?;
         let text = String::from_utf8_lossy(&text);

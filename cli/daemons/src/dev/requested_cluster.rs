@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use mintmark_cli_common::duration::Seconds;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_runtime::disk::Disk;
 
 use super::args::DevArgs;
@@ -46,14 +47,14 @@ pub fn load_existing_spec(
         // Fail early: a server would reject these TTLs later.
         cluster_options(args).ttl_policy().map_err(|e| {
             let what = "the TTLs are incompatible";
-            Failure::new("MM-3106", Exit::Usage, what).with_cause(&e)
+            Failure::new(code::DEV_TTLS_INVALID, what).with_cause(&e)
         })?;
         return Ok(None);
     };
     let asked = args.trust_domain.as_ref().map(TrustDomain::as_str);
     if let Some(asked) = asked.filter(|asked| *asked != plan.trust_domain) {
         let what = "the directory belongs to a different trust domain";
-        return Err(Failure::new("MM-3105", Exit::Conflict, what)
+        return Err(Failure::new(code::DEV_DOMAIN_DIFFERS, what)
             .with_reason(format!("{} is not {asked}", plan.trust_domain))
             .with_next_step("omit --trust-domain, or choose another directory"));
     }
@@ -65,7 +66,7 @@ pub fn load_existing_spec(
         "{} contains a cluster that was created with different flags",
         layout.root().display()
     );
-    Err(Failure::new("MM-3107", Exit::Conflict, what)
+    Err(Failure::new(code::DEV_FLAGS_DIFFER, what)
         .with_reason(differences.join("\n"))
         .with_next_step(
             "nothing was changed: omit these flags to start the existing cluster, or create a new one with a \

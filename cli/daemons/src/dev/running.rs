@@ -9,9 +9,10 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use mintmark_cli_common::exit_message::read_exit_message;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_cli_common::exit_message::{final_error_code, read_exit_message};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_runtime::disk::Disk;
 use tokio::time::Instant;
 
@@ -19,18 +20,8 @@ use super::children::DaemonProcess;
 use crate::dev_cluster::layout::{AGENT_NAME, DevDirectory};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Exit code of a banned or evicted agent (`docs/errors.md`).
-const EXIT_DENIED: i32 = 77;
-/// Exit code of a server that was removed from the cluster. Other errors use it too.
-const EXIT_REMOVED: i32 = 78;
-/// Exit code of a daemon whose directories are in use by another process.
-const EXIT_IN_USE: i32 = 75;
 /// How long to assume that the directories are held by a previous run that is still shutting down.
 const PREVIOUS_RUN_GRACE: Duration = Duration::from_secs(15);
-/// Prefix of the final error message logged by a removed server.
-const REMOVED_ERROR_PREFIX: &str = "error[MM-1014]";
-/// Prefix of the final error message logged by a server whose port or socket is in use.
-const BIND_ERROR_PREFIX: &str = "error[MM-1005]";
 
 /// The identities registered during startup.
 #[derive(Debug)]
@@ -99,7 +90,7 @@ impl RunningDaemons {
     ) -> Result<(), Failure> {
         for daemon in &mut self.daemons {
             if let Some(status) = daemon.exit_status() {
-                if status.code() == Some(EXIT_IN_USE)
+                if status.code() == Some(code::DATA_DIR_LOCKED.exit_status().into())
                     && self.waits_since.get_or_insert_with(Instant::now).elapsed()
                         < PREVIOUS_RUN_GRACE
                 {
@@ -109,11 +100,11 @@ impl RunningDaemons {
                 let name = daemon.name();
                 if was_removed(status, &layout.log_path(name), disk) {
                     let what = removed(layout, name, disk);
-                    return Err(Failure::new("MM-3121", Exit::Failure, what)
+                    return Err(Failure::new(code::DEV_START_FAILED, what)
                         .with_next_step("start the cluster again"));
                 }
                 let what = format!("{name} exited: {status}");
-                return Err(Failure::new("MM-3121", Exit::Failure, what)
+                return Err(Failure::new(code::DEV_START_FAILED, what)
                     .with_reason(read_exit_message(&layout.log_path(name), disk))
                     .with_next_step(format!(
                         "see the full log in {}",
@@ -128,8 +119,8 @@ impl RunningDaemons {
     pub fn failed_to_bind(&mut self, layout: &DevDirectory, disk: &dyn Disk) -> bool {
         self.daemons.iter_mut().any(|daemon| {
             daemon.exit_status().is_some_and(|status| !status.success())
-                && read_exit_message(&layout.log_path(daemon.name()), disk)
-                    .starts_with(BIND_ERROR_PREFIX)
+                && final_error_code(&read_exit_message(&layout.log_path(daemon.name()), disk))
+                    == Some(code::CANNOT_LISTEN)
         })
     }
 
@@ -161,10 +152,10 @@ impl RunningDaemons {
                     continue;
                 };
                 // The agent may have been started manually.
-                let in_use = status.code() == Some(EXIT_IN_USE);
+                let in_use = status.code() == Some(code::DATA_DIR_LOCKED.exit_status().into());
                 if name == AGENT_NAME && !is_denial(status) && !in_use {
                     let what = format!("the agent exited: {status}");
-                    return Err(Failure::new("MM-3122", Exit::Failure, what));
+                    return Err(Failure::new(code::DEV_AGENT_EXITED, what));
                 }
                 if !told.insert(name.clone()) {
                     let token = disk.read(&layout.join_token_path(&name)).ok();
@@ -188,8 +179,7 @@ impl RunningDaemons {
             }
             if servers == 0 {
                 return Err(Failure::new(
-                    "MM-3123",
-                    Exit::Failure,
+                    code::DEV_SERVERS_EXITED,
                     "all servers have exited",
                 ));
             }
@@ -217,8 +207,8 @@ impl RunningDaemons {
 
 /// Returns true if a server exited because an operator removed it.
 fn was_removed(status: ExitStatus, log: &Path, disk: &dyn Disk) -> bool {
-    status.code() == Some(EXIT_REMOVED)
-        && read_exit_message(log, disk).starts_with(REMOVED_ERROR_PREFIX)
+    status.code() == Some(code::REMOVED.exit_status().into())
+        && final_error_code(&read_exit_message(log, disk)) == Some(code::REMOVED)
 }
 
 /// Deletes a removed server's data so that it can be replaced, and returns the message to print.
@@ -231,7 +221,7 @@ fn removed(layout: &DevDirectory, name: &str, disk: &dyn Disk) -> String {
 }
 
 fn is_denial(status: ExitStatus) -> bool {
-    status.code() == Some(EXIT_DENIED)
+    status.code() == Some(code::LOCAL_AGENT_BANNED.exit_status().into())
 }
 
 /// Builds the message for a denied agent, which includes its error and explains what still works.

@@ -8,11 +8,12 @@ use std::time::Duration;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::entry::DEVELOPMENT_USER_ENTRY_ID;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::header::VOTERS_MAX;
 use mintmark_proto::mintmark::agentadmin::v1 as agent_admin;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
@@ -242,7 +243,7 @@ impl StartedCluster<'_> {
     /// Registers the current user, unless already registered.
     async fn register(&self, leading_server: &LeadingServer<'_>) -> Result<DevWorkload, Failure> {
         let trust_domain: TrustDomain = self.plan.trust_domain.parse().map_err(|e| {
-            Failure::new("MM-3102", Exit::Usage, "the plan has no trust domain").with_cause(&e)
+            Failure::new(code::DEV_PLAN_INVALID, "the plan has no trust domain").with_cause(&e)
         })?;
         let uid = nix::unistd::Uid::current();
         let name = mintmark_runtime::accounts::user_by_id(uid.as_raw())

@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use mintmark_client::dev_endpoints;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::shell::quote_path;
+use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 use tokio::time::Instant;
 
@@ -95,7 +96,7 @@ pub(crate) async fn wait_for_previous_daemons_to_exit(
                 AGENT_NAME => "`mintmark agent run`",
                 _ => "`mintmark server run`",
             };
-            return Err(Failure::new("MM-3100", Exit::Failure, what)
+            return Err(Failure::new(code::DEV_DIR_UNUSABLE, what)
                 .with_reason(format!("{name} is already running on it"))
                 .with_next_step(format!("stop it: it was started manually with {command}")));
         }

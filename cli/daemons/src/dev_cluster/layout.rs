@@ -6,7 +6,8 @@
 use std::path::{Path, PathBuf};
 
 use mintmark_client::dev_endpoints::{ENDPOINTS_FILE, SPEC_FILE};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::disk::Disk;
 use serde::{Deserialize, Serialize};
 
@@ -61,8 +62,7 @@ impl DevDirectory {
         let length = longest.as_os_str().len();
         if length > SOCKET_PATH_MAX {
             return Err(Failure::new(
-                "MM-3101",
-                Exit::Usage,
+                code::DEV_PATH_TOO_LONG,
                 format!("a socket path would be {length} bytes long"),
             )
             .with_reason(format!(
@@ -139,7 +139,7 @@ impl DevDirectory {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => {
                 let what = format!("{} is a file", self.root.display());
-                return Err(Failure::new("MM-3100", Exit::Failure, what).with_next_step(
+                return Err(Failure::new(code::DEV_DIR_UNUSABLE, what).with_next_step(
                     "specify a directory with --dir; it is created if it does not exist",
                 ));
             }
@@ -149,8 +149,7 @@ impl DevDirectory {
             serde_json::from_slice(&bytes).map_err(|e| unreadable(&path, &e))?;
         if plan.version != 1 || plan.servers.is_empty() {
             return Err(Failure::new(
-                "MM-3102",
-                Exit::Usage,
+                code::DEV_PLAN_INVALID,
                 format!("{} was written by a different version", path.display()),
             )
             .with_next_step("use another directory, or the version that created this one"));
@@ -184,8 +183,7 @@ pub(crate) fn write_json<T: Serialize>(
 ) -> Result<(), Failure> {
     let failed = |e: &dyn std::error::Error| {
         Failure::new(
-            "MM-3103",
-            Exit::Failure,
+            code::DEV_WRITE_FAILED,
             format!("cannot write {}", path.display()),
         )
         .with_cause(e)
@@ -198,8 +196,7 @@ pub(crate) fn write_json<T: Serialize>(
 
 pub(crate) fn unusable(path: &Path, cause: &std::io::Error) -> Failure {
     Failure::new(
-        "MM-3100",
-        Exit::Failure,
+        code::DEV_DIR_UNUSABLE,
         format!("cannot use {}", path.display()),
     )
     .with_cause(cause)
@@ -207,8 +204,7 @@ pub(crate) fn unusable(path: &Path, cause: &std::io::Error) -> Failure {
 
 fn unreadable(path: &Path, cause: &dyn std::error::Error) -> Failure {
     Failure::new(
-        "MM-3102",
-        Exit::Usage,
+        code::DEV_PLAN_INVALID,
         format!("cannot read {}", path.display()),
     )
     .with_cause(cause)

@@ -6,9 +6,10 @@ use std::io::IsTerminal as _;
 
 use mintmark_cli_common::context::Context;
 use mintmark_client::connect::{invalid_flag_error, parse_address_flag};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::header::DEFAULT_API_PORT;
 use mintmark_runtime::network::Address;
 
@@ -103,7 +104,7 @@ async fn own_address(cluster: &Address, context: &Context) -> Result<String, Fai
     let found = context.host.network.local_address_towards(cluster).await;
     let own = found.map_err(|e| {
         let what = format!("this machine has no route to {cluster}");
-        Failure::new("MM-3515", Exit::Unavailable, what)
+        Failure::new(code::JOIN_UNREACHABLE, what)
             .with_cause(&e)
             .with_next_step(
                 "check the name and the network, or specify this machine's address with --address",
@@ -122,7 +123,7 @@ fn flag_or_prompt(
         return Ok(given.clone());
     }
     let missing = || {
-        Failure::new("MM-3516", Exit::Usage, format!("missing {what}"))
+        Failure::new(code::SETTING_INVALID, format!("missing {what}"))
             .with_next_step(format!("specify it with {flag}"))
     };
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {

@@ -9,6 +9,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::DaemonPaths;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_runtime::disk::MODE_PUBLIC;
 
 use super::answers::join;
@@ -49,7 +50,7 @@ pub fn reconcile_existing_config(
                 paths.config.display()
             );
             let there = there.unwrap_or_else(|| "nothing".to_owned());
-            return Err(Failure::new("MM-3514", Exit::Conflict, what)
+            return Err(Failure::new(code::ALREADY_CONFIGURED, what)
                 .with_reason(format!("it has {there}; nothing was changed"))
                 .with_next_step(
                     "omit the flag to continue with that server; to start over, move or delete the file",
@@ -62,8 +63,9 @@ pub fn reconcile_existing_config(
 /// Fails if the server has lost its data. The server checks this too, but reports it only in its log.
 pub fn check_not_founded(paths: &DaemonPaths, context: &Context) -> Result<(), Failure> {
     let config = load(&paths.config, context)?;
-    refuse_second_founding(&*context.host.disk, &config)
-        .map_err(|error| Failure::from_daemon_error("MM-3016", &error).with_exit(Exit::Conflict))
+    refuse_second_founding(&*context.host.disk, &config).map_err(|error| {
+        Failure::from_daemon_error(code::DAEMON_FAILED, &error).with_exit(Exit::Conflict)
+    })
 }
 
 /// Creates the founding marker of a running server that could not do so itself.
@@ -120,6 +122,6 @@ fn warn_about_unused_flags(args: &InitArgs, config: &Config, path: &Path) {
 fn load(path: &Path, context: &Context) -> Result<Config, Failure> {
     ca_server::app::load_file(&context.host, path).map_err(|error| {
         let error = ca_server::RunError::from(ca_server::StartError::from(error));
-        Failure::from_daemon_error("MM-3016", &error).with_exit(Exit::Usage)
+        Failure::from_daemon_error(code::DAEMON_FAILED, &error).with_exit(Exit::Usage)
     })
 }

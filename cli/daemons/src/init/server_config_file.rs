@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::is_systemd_service;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::installation::DaemonPaths;
+use mintmark_proto::code;
 use mintmark_runtime::config::ConfigFormat;
 use mintmark_runtime::disk::MODE_PUBLIC;
 use mintmark_runtime::network::Address;
@@ -126,7 +127,7 @@ pub fn update_join_target(
         },
     };
     let part = toml::to_string(&part).map_err(|e| {
-        Failure::new("MM-3104", Exit::Failure, "cannot write the configuration").with_cause(&e)
+        Failure::new(code::CONFIG_NOT_WRITTEN, "cannot write the configuration").with_cause(&e)
     })?;
     let old = context.read_text(path)?;
     let new = format!("{}\n\n{part}", without_join(&old).trim_end());
@@ -163,7 +164,7 @@ pub fn write_config<T: Serialize>(
     context: &Context,
 ) -> Result<(), Failure> {
     let text = toml::to_string(file).map_err(|e| {
-        Failure::new("MM-3104", Exit::Failure, "cannot write the configuration").with_cause(&e)
+        Failure::new(code::CONFIG_NOT_WRITTEN, "cannot write the configuration").with_cause(&e)
     })?;
     context.make_directory(&paths.state_dir, 0o700)?;
     if let Some(folder) = paths.config.parent() {

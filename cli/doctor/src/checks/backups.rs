@@ -1,7 +1,7 @@
 //! Findings for the problems that a server reports about its scheduled backups.
 
+use mintmark_proto::code::{self, Code};
 use mintmark_proto::mintmark::cluster::v1::Trouble;
-use mintmark_runtime::job_failures::BACKUP_SOURCE_PROBLEM;
 
 use crate::finding::{Finding, Severity};
 
@@ -9,7 +9,7 @@ pub(super) const SPACE_ADVICE: &str = "give `backup.dir` a larger disk of its ow
 
 /// `storage_fix` applies if the backup directory caused the failure.
 pub(super) fn failure(what: &str, storage_fix: &str) -> Finding {
-    let fix = if what.contains(BACKUP_SOURCE_PROBLEM) {
+    let fix = if Code::find(what) == Some(code::BACKUP) {
         "resolve any `quorum`, `vault`, `clock` or `audit-events` finding: the server retries every minute"
     } else {
         storage_fix
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn a_failed_commit_is_not_blamed_on_the_backup_directory() {
         assert_eq!(failure("/backups: Permission denied", "chown").fix, "chown");
-        let timeout = format!("{BACKUP_SOURCE_PROBLEM}: cannot record the backup in the audit log");
-        assert!(failure(&timeout, "chown").fix.contains("`quorum`"));
+        let timeout = "MM-1326: cannot record the backup in the audit log";
+        assert!(failure(timeout, "chown").fix.contains("`quorum`"));
     }
 }

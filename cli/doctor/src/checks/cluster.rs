@@ -8,6 +8,7 @@ use mintmark_client::shell::quote_path;
 use mintmark_client::upgrade::UpgradeProgress;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::validity::DurationText;
+use mintmark_proto::code;
 use mintmark_proto::issuance::CLUSTER_TIME_AHEAD_MAX_MS;
 use mintmark_proto::mintmark::cluster::v1::{Status, Witnesses};
 use mintmark_proto::mintmark::state::v1::WitnessMode;
@@ -124,7 +125,7 @@ fn states(status: &Status) -> Option<Finding> {
     let what = format!("the state of {} servers differs", status.differing_members);
     let finding = Finding::new("states", Severity::Critical, what)
         .with_reason("a server's data was modified externally, or its disk is faulty")
-        .fix("mintmark help MM-1012");
+        .fix(format!("mintmark help {code}", code = code::DIVERGED));
     Some(finding)
 }
 
@@ -177,11 +178,12 @@ fn restore(status: &Status) -> Option<Finding> {
         .with_reason(
             "agents have SVIDs of which the servers have no record, as after a restore of their disks",
         )
-        .fix(
+        .fix(format!(
             "mintmark cluster confirm-restore --audit FILE # only if you restored an older copy intentionally; otherwise, \
-             see `mintmark help MM-1325`. FILE is a copy of the audit log. Without one, run `mintmark cluster \
+             see `mintmark help {code}`. FILE is a copy of the audit log. Without one, run `mintmark cluster \
              confirm-restore --accept-lost-denials`",
-        );
+            code = code::HELD,
+        ));
     Some(finding)
 }
 

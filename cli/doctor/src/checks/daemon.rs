@@ -31,10 +31,7 @@ pub fn failed_request_finding(failure: &Failure, restart: &str) -> Finding {
         );
     }
     // Servers before release 0.6 return the general code.
-    if [code::ROLE_UNCONFIRMED, code::STALE]
-        .iter()
-        .any(|code| reason.starts_with(&code.to_string()))
-    {
+    if let Some(code::ROLE_UNCONFIRMED | code::STALE) = failure.daemon_code() {
         return Finding::new("quorum", Severity::Critical, reason)
             .with_reason("without a quorum, nothing is issued and roles do not work; restarting this server does not help")
             .fix(

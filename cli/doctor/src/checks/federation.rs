@@ -5,7 +5,7 @@ use std::time::Duration;
 use mintmark_cli_common::federation::{list_domains, missing_ml_dsa_fix};
 use mintmark_client::consistency::Consistency;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::partner_bundle::is_trust_problem;
+use mintmark_proto::legacy_messages::is_trust_problem;
 use mintmark_proto::mintmark::federation::v1::Domain;
 use tonic::transport::Channel;
 

@@ -17,7 +17,7 @@ pub fn finding(trouble: &Trouble) -> Option<Finding> {
     let limit = || Finding::new("limits", Severity::Warning, what).fix(RAISE_LIMIT);
     match trouble.id.as_str() {
         CONNECTION_LIMIT => Some(limit().with_reason("rejected agents get no SVIDs from this server")),
-        "rate-limit" => Some(limit().with_reason("callers receive MM-1107 and must wait")),
+        "rate-limit" => Some(limit().with_reason("callers are rate-limited and must wait")),
         "overload" | CONNECTION_OVERLOAD => Some(
             Finding::new("overload", Severity::Warning, what)
                 .with_reason("agents retry, and expiring SVIDs are renewed first; the load from a mass enrolment or a CA rotation is temporary")

@@ -22,7 +22,7 @@ pub(super) async fn findings(channel: Channel) -> Result<Vec<Finding>, Failure> 
     let listed = fetch_all(move |token| fetch_page(channel.clone(), token)).await;
     let agents = match listed {
         // Such a release has no reports.
-        Err(failure) if failure.reason() == tonic::Code::Unimplemented.description() => Vec::new(),
+        Err(failure) if failure.is_unknown_method() => Vec::new(),
         listed => listed?,
     };
     let mut by_kind = BTreeMap::<_, Vec<String>>::new();

@@ -10,7 +10,8 @@ use mintmark_cli_common::short_ids::{
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::types;
 use tonic::transport::Channel;
@@ -78,7 +79,7 @@ fn with_name<'a>(agents: &'a [AttestedAgent], given: &str) -> Vec<&'a str> {
 
 fn unknown(given: &str) -> Failure {
     let what = format!("agent `{given}` not found");
-    Failure::new("MM-3203", Exit::Usage, what)
+    Failure::new(code::SPIFFE_ID_INVALID, what)
         .with_next_step("specify an ID or name from `mintmark agent list`")
 }
 

@@ -13,6 +13,7 @@ use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::raft::v1::{EvictAgent, command::Body};
@@ -123,7 +124,9 @@ async fn now(context: &Context) -> Result<Timestamp, Failure> {
     }
     let what = "cannot determine which agents have expired";
     let why = format!("the server's clock is {}", status.clock);
-    Err(Failure::new("MM-1314", Exit::Unavailable, what).with_reason(why))
+    Err(Failure::new(code::CLOCK_SKEW, what)
+        .with_exit(Exit::Unavailable)
+        .with_reason(why))
 }
 
 /// Removes an agent, unless it has been banned, has reconnected or has already been removed since it was listed.

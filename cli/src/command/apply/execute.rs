@@ -9,6 +9,7 @@ use mintmark_client::approvals::{pending_request, send_with_approval};
 use mintmark_client::connect::{send_request, with_deadline};
 use mintmark_client::failure::{Exit, Failure, invalid_response_error};
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::exchange::v1::RemoveIssuerRequest;
@@ -315,7 +316,7 @@ impl Progress {
             stored.ok_or_else(|| invalid_response_error("the server returned no entry"))?;
         if stored.owner != entry.owner && change.fields.iter().any(|field| field.0 == "owner") {
             let what = format!("the entry for {} keeps its owner", entry.spiffe_id);
-            return Err(Failure::new("MM-3836", Exit::Conflict, what)
+            return Err(Failure::new(code::OWNER_DIFFERS, what)
                 .with_reason("the cluster cannot move entries until its upgrade to 0.5 is finished")
                 .with_next_step("finish the upgrade, then apply the files again"));
         }

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::entry::validate_owner;
 use mintmark_identity::text::find_lookalike_character;
+use mintmark_proto::code;
 use mintmark_proto::header::EntryOrigin;
 use mintmark_runtime::config::{YamlDocument, YamlError};
 use serde::Deserialize;
@@ -109,13 +110,13 @@ impl Files {
         if self.ownership.name.is_none() {
             if !options.is_entries_only {
                 let what = "--prune needs to know which objects belong to the files";
-                return Err(Failure::new("MM-3834", Exit::Usage, what));
+                return Err(Failure::new(code::PRUNE_NEEDS_OWNER, what));
             }
             self.ownership.exclusive.push(Kind::Entries);
         }
         if self.has_only_entries() && self.entries.is_empty() {
             let what = "the files declare no objects, so --prune would delete everything they own";
-            return Err(Failure::new("MM-3208", Exit::Usage, what));
+            return Err(Failure::new(code::PRUNE_INPUT_EMPTY, what));
         }
         self.ownership.prune_scope.clone_from(&options.prune_scope);
         Ok(())
@@ -181,7 +182,7 @@ pub fn read(options: &Options, context: &Context) -> Result<Files, Failure> {
         reader.find(path, 0, &mut found)?;
         if found.is_empty() && !is_repeated {
             let what = format!("{} contains no YAML or JSON file", path.display());
-            return Err(Failure::new("MM-3003", Exit::Usage, what)
+            return Err(Failure::new(code::FILE_UNREADABLE, what)
                 .with_next_step("specify the directory that contains the files"));
         }
         let origin = EntryOrigin::from_path(&std::path::absolute(path).unwrap_or_default());
@@ -216,7 +217,7 @@ pub fn read(options: &Options, context: &Context) -> Result<Files, Failure> {
                 "{} was not searched, so --prune was refused",
                 path.display()
             );
-            return Err(Failure::new("MM-3208", Exit::Usage, what)
+            return Err(Failure::new(code::PRUNE_INPUT_EMPTY, what)
                 .with_reason("it may declare more of this owner's entries")
                 .with_next_step(
                     "pass it with another --file, or pass only the files that you mean",
@@ -229,7 +230,7 @@ pub fn read(options: &Options, context: &Context) -> Result<Files, Failure> {
 /// Builds the error for an empty file or directory, whose objects would be pruned.
 fn incomplete(name: &str) -> Failure {
     let what = format!("{name} declares nothing, so --prune was refused");
-    Failure::new("MM-3208", Exit::Usage, what)
+    Failure::new(code::PRUNE_INPUT_EMPTY, what)
         .with_reason("the checkout may be incomplete, or a template may have failed")
         .with_next_step("restore or remove it. A placeholder file needs the line `entries: []`")
 }
@@ -278,7 +279,7 @@ impl Reader<'_> {
             // be pruned.
             Err(error) if !is_wanted && error.kind() != std::io::ErrorKind::NotADirectory => {
                 let what = format!("cannot read {name}");
-                return Err(Failure::new("MM-3003", Exit::Usage, what).with_cause(&error));
+                return Err(Failure::new(code::FILE_UNREADABLE, what).with_cause(&error));
             }
             _ if is_wanted && self.seen.insert(resolved(path)) => found.push(path.to_owned()),
             _ => {}

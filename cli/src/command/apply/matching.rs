@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 
 use super::ownership::Source;
 use crate::command::entry::changes::{find_existing, key};
@@ -42,7 +43,7 @@ impl DeclaredEntry<'_> {
         );
         let lines = Vec::from_iter(lines).join("; ");
         let why = format!("a secret or a move depends on whether it replaces one of: {lines}");
-        Some(Failure::new("MM-3837", Exit::Conflict, what).with_reason(why))
+        Some(Failure::new(code::AMBIGUOUS_EDIT, what).with_reason(why))
     }
 }
 
@@ -56,7 +57,7 @@ pub fn check_no_duplicates(declared: &[DeclaredEntry<'_>]) -> Result<(), Failure
                 && let Some(other) = files.insert(name, file.clone())
             {
                 let what = format!("the entry for {} is declared twice", one.entry.spiffe_id);
-                return Err(Failure::new("MM-3207", Exit::Usage, what)
+                return Err(Failure::new(code::DUPLICATE_ENTRY, what)
                     .with_reason(format!("in {other} and in {file}"))
                     .with_next_step("remove one of them"));
             }

@@ -4,8 +4,9 @@
 
 use std::path::Path;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::scope::Scope;
+use mintmark_proto::code;
 use mintmark_proto::header::EntryOrigin;
 
 use super::plan::Kind;
@@ -45,8 +46,7 @@ impl Owner<'_> {
             _ => "it was created from other files".to_owned(),
         };
         Failure::new(
-            "MM-3836",
-            Exit::Conflict,
+            code::OWNER_DIFFERS,
             format!("these files do not own {object}"),
         )
         .with_reason(reason)

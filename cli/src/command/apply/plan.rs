@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum;
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::header::EntryOrigin;
 use mintmark_proto::mintmark::cluster::v1::ChangeSettingsRequest;
 use mintmark_proto::mintmark::exchange::v1::PutIssuerRequest;
@@ -392,8 +393,7 @@ pub fn concern_about(
 /// Builds the error for a valid declaration that does not fit the cluster's current state.
 pub fn inapplicable(file: &str, reason: String) -> Failure {
     Failure::new(
-        "MM-3832",
-        Exit::Failure,
+        code::CHANGES_REJECTED,
         format!("cannot apply part of {file}"),
     )
     .with_reason(reason)
@@ -423,7 +423,7 @@ impl Names {
 /// Builds the error for changes that would remove the caller's or the last admin's access.
 pub fn lockout(reason: String) -> Failure {
     let what = "applying the files would lock out an operator, so nothing was changed";
-    Failure::new("MM-3835", Exit::Conflict, what).with_reason(reason)
+    Failure::new(code::ADMIN_LOCKOUT, what).with_reason(reason)
 }
 
 #[cfg(test)]

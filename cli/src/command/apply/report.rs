@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
-use mintmark_client::approvals::PENDING;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 
 use super::plan::{Change, Concern, Kind, Plan, Status, Verb};
 use super::settings::file_key;
@@ -147,18 +147,16 @@ pub fn print(plan: &Plan, dry_run: bool, context: &Context) -> Result<(), Failur
 
 /// Succeeds only if the cluster matches the files.
 pub fn outcome(plan: &Plan) -> Result<(), Failure> {
-    let failure = |code, exit, what| Failure::new(code, exit, what).with_reason(summary(plan));
+    let failure = |code, what| Failure::new(code, what).with_reason(summary(plan));
     if count(plan, "failed") > 0 {
         return Err(failure(
-            "MM-3832",
-            Exit::Failure,
+            code::CHANGES_REJECTED,
             "not all changes can be applied",
         ));
     }
     if count(plan, "planned") > 0 {
         return Err(failure(
-            "MM-3831",
-            Exit::Unhealthy,
+            code::CLUSTER_DIFFERS,
             "the cluster differs from the files",
         ));
     }
@@ -177,5 +175,5 @@ pub fn outcome(plan: &Plan) -> Result<(), Failure> {
         "get the requests approved, then rerun this command:{}",
         String::from_iter(commands)
     );
-    Err(failure(PENDING, Exit::Unhealthy, "changes are waiting for approval").with_next_step(next))
+    Err(failure(code::CHANGES_PENDING, "changes are waiting for approval").with_next_step(next))
 }

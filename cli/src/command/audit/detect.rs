@@ -11,12 +11,13 @@ use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::resource;
 use mintmark_cli_common::time_format::DateOrAge;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_events::detection::builtin::read_rules;
 use mintmark_events::detection::event::LeafEvent;
 use mintmark_events::detection::rule::{DetectionRule, parse_rules};
 use mintmark_events::detection::{Finding, SuspiciousActivityDetector};
+use mintmark_proto::code;
 use mintmark_verifier::gaps::warn_of_gaps;
 use mintmark_verifier::search::read_leaves_between;
 use serde_json::Value;
@@ -67,15 +68,14 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     let what = format!("high or critical findings: {severe}");
-    Err(Failure::new("MM-3680", Exit::Unhealthy, what).with_next_step(
+    Err(Failure::new(code::DETECTION_FINDINGS, what).with_next_step(
         "view the events with `mintmark audit tail`, and track notes and deadlines with `mintmark incident create`",
     ))
 }
 
 fn chosen_rules(place: Option<&Path>, context: &Context) -> Result<Vec<DetectionRule>, Failure> {
-    let unusable = |why: String| {
-        Failure::new("MM-3681", Exit::Usage, "invalid detection rules").with_reason(why)
-    };
+    let unusable =
+        |why: String| Failure::new(code::RULES_INVALID, "invalid detection rules").with_reason(why);
     if let Some(file) = place.filter(|place| context.host.disk.is_file(place)) {
         let name = file.display().to_string();
         let rules = parse_rules(&name, &context.read(file)?);
@@ -98,7 +98,7 @@ fn observe_file(
     for (number, line) in (1_u64..).zip(context.open(file)?.lines()) {
         let wrong = |why: &dyn std::error::Error| {
             let what = format!("line {number} of {name} is not an audit event");
-            Failure::new("MM-3003", Exit::Usage, what).with_cause(why).with_next_step(
+            Failure::new(code::FILE_UNREADABLE, what).with_cause(why).with_next_step(
                 "use a UTF-8 file written by `mintmark audit tail --from 0 -o json` or by a server's audit sink",
             )
         };

@@ -7,10 +7,11 @@ use mintmark_cli_common::bundle::fetch_bundle;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_cli_common::time_format::DateOrAge;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::installation::Installation;
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_runtime::config::load;
 use mintmark_runtime::disk::MODE_SECRET;
 use mintmark_verifier::dropped::describe_drop;
@@ -71,7 +72,7 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     let until = args.until.map_or(now, |until| until.resolve(now));
     if until <= since {
         let what = format!("{until} is not after {since}");
-        return Err(Failure::new("MM-3532", Exit::Usage, what));
+        return Err(Failure::new(code::TIME_RANGE_INVALID, what));
     }
     let (source, verifier) = args.log_args.open_log(context).await?;
     let CollectedPeriod {
@@ -157,7 +158,7 @@ async fn add_bundle_and_config(
 fn read_config(path: &Path, context: &Context) -> Result<String, Failure> {
     let wrong = |error: &dyn std::error::Error| {
         let what = format!("cannot read {}", path.display());
-        Failure::new("MM-3003", Exit::Usage, what).with_cause(error)
+        Failure::new(code::FILE_UNREADABLE, what).with_cause(error)
     };
     let content = load(&*context.host.disk, path).map_err(|e| wrong(&e))?;
     redact_config(content).map_err(|e| wrong(&e))

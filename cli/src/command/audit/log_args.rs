@@ -9,7 +9,8 @@ use clap::Args;
 use mintmark_cli_common::certificates::read_certificates;
 use mintmark_cli_common::context::Context;
 use mintmark_client::consistency::ConsistencyArgs;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_verifier::log_key::{fetch_verifier_key, parse_verifier_key};
 use mintmark_verifier::log_source::LogSource;
@@ -69,7 +70,7 @@ impl LogKeyArgs {
     pub fn required_verifier(&self) -> Result<NoteVerifier, Failure> {
         self.verifier()?.ok_or_else(|| {
             let what = "verification requires the log's public key";
-            Failure::new("MM-3503", Exit::Usage, what).with_next_step(
+            Failure::new(code::LOG_KEY_UNREADABLE, what).with_next_step(
                 "pass it with --vkey KEY; the cluster's operator can get it from `mintmark audit verify`",
             )
         })

@@ -12,11 +12,12 @@ use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::ConsistencyArgs;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_events::action::{is_action_pattern, unknown_action};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_verifier::gaps::{check_empty_result, warn_of_gaps};
@@ -132,8 +133,7 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
     if has_end && query.until_ms < query.since_ms {
         let [since, until] = [query.since_ms, query.until_ms].map(Timestamp::from_unix_millis);
         return Err(Failure::new(
-            "MM-3532",
-            Exit::Usage,
+            code::TIME_RANGE_INVALID,
             format!("{until} is not after {since}"),
         ));
     }
@@ -241,7 +241,7 @@ async fn resolve_agent(input: &str, context: &Context) -> Result<String, Failure
     }
     let channel = context.args.connect_server(&context.host).await?;
     match find_agent(&channel, input).await {
-        Err(failure) if failure.code() == "MM-3203" => Ok(input.to_owned()),
+        Err(failure) if failure.code() == code::SPIFFE_ID_INVALID => Ok(input.to_owned()),
         found => Ok(spiffe_id_from_wire(&found?)),
     }
 }

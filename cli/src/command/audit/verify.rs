@@ -7,9 +7,10 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{OutputFormat, Record};
 use mintmark_cli_common::record;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
+use mintmark_proto::code;
 use mintmark_reports::{is_report, leaf_subject};
 use mintmark_verifier::dropped::describe_drop;
 use mintmark_verifier::evidence::{Evidence, INCIDENT_REPORT_KIND};
@@ -117,7 +118,7 @@ async fn verify_offline(
     };
     if let Some(file) = &args.svid {
         let what = format!("{} can only be compared with a proof", file.display());
-        return Err(Failure::new("MM-3508", Exit::Usage, what).with_next_step(
+        return Err(Failure::new(code::NO_SVID_TO_PROVE, what).with_next_step(
             "find its audit event with `mintmark audit prove SVID --source DIR --vkey KEY`",
         ));
     }

@@ -8,16 +8,14 @@ use mintmark_cli_common::rotation_progress::{
     awaited_parties, describe_step, is_missing_most_agents,
 };
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{GetStatusRequest, Member, Replacement, Status};
 use tonic::transport::Channel;
 
 use super::rotate::kind_name;
-
-/// Error code reported when no server is reachable. The rotation itself continues.
-const SERVERS_UNREACHABLE_CODE: &str = "MM-3540";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of consecutive polling failures. This allows enough time for the cluster to recover from losing its
@@ -71,11 +69,9 @@ pub async fn poll_status(context: &Context) -> Result<(Channel, Status), Failure
     let what = "no server reports the rotation's progress";
     let next = "the rotation resumes when the cluster has a quorum: see `mintmark cluster status`, \
          then `mintmark authority rotate --status`";
-    Err(
-        Failure::new(SERVERS_UNREACHABLE_CODE, Exit::Unavailable, what)
-            .with_reason(failure.reason())
-            .with_next_step(next),
-    )
+    Err(Failure::new(code::PROGRESS_UNAVAILABLE, what)
+        .with_reason(failure.reason())
+        .with_next_step(next))
 }
 
 pub async fn fetch_status(context: &Context) -> Result<(Channel, Status), Failure> {

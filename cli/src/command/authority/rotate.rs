@@ -10,11 +10,12 @@ use mintmark_cli_common::record;
 use mintmark_cli_common::rotation_progress::{awaited_parties, describe_step, phase_name};
 use mintmark_client::approvals::{send_with_approval, send_with_approval_status};
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure, invalid_response_error};
+use mintmark_client::failure::{Failure, invalid_response_error};
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::validity::DurationText;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::control_replacement_request::Order;
@@ -24,9 +25,6 @@ use tonic::transport::Channel;
 
 use super::pods::{RootChange, fetch_pod_notices};
 use super::progress::{ProgressWatch, fetch_status, poll_status};
-
-/// The rotation was aborted while the command was waiting for it.
-const ABORTED_CODE: &str = "MM-3541";
 
 /// Arguments of `mintmark authority rotate`.
 #[derive(Debug, Args)]
@@ -185,12 +183,12 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
 }
 
 fn ended_otherwise(how: &str) -> Failure {
-    Failure::new(ABORTED_CODE, Exit::Conflict, how)
+    Failure::new(code::ROTATION_ABORTED, how)
 }
 
 fn nothing_yet() -> Failure {
     let what = "no manual rotation has been started yet";
-    Failure::new("MM-3542", Exit::NotFound, what)
+    Failure::new(code::NO_ROTATION, what)
 }
 
 fn malformed() -> Failure {

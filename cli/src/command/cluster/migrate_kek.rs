@@ -8,6 +8,7 @@ use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{
     GetStatusRequest, KekHealth, Member, MigrateKekRequest, MigrateKekResponse, Status,
@@ -81,9 +82,7 @@ pub async fn run(
     // Release 0.4 would take a cancellation for a migration.
     if args.cancel && !can_cancel {
         let what = "`--cancel` is available only after the cluster's upgrade is finished";
-        return Err(
-            Failure::new("MM-1219", Exit::Failure, what).with_next_step(CANCEL_DURING_UPGRADE)
-        );
+        return Err(Failure::new(code::FORMAT, what).with_next_step(CANCEL_DURING_UPGRADE));
     }
     let how_to_cancel = if can_cancel {
         CANCEL
@@ -171,7 +170,7 @@ fn check_results(
     };
     let (failed, all) = (problems.len(), members.len());
     let what = format!("the {subject} is pending on {failed} of {all} servers");
-    Err(Failure::new("MM-3810", Exit::Failure, what)
+    Err(Failure::new(code::KEK_MIGRATION_PENDING, what)
         .with_reason(problems.join("\n"))
         .with_next_step(next))
 }

@@ -261,9 +261,6 @@ pub async fn run(args: SettingsArgs, context: &Context) -> Result<(), Failure> {
         Exit::Usage => failure.with_next_step(
             "rerun the command with compatible values; it can change several settings at once",
         ),
-        Exit::Conflict if asked.require_post_quantum() && failure.reason().contains("--force") => {
-            failure.with_next_step("mintmark report crypto -o wide")
-        }
         _ => failure,
     })?;
     let (before, after) = (

@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 
 use mintmark_cli_common::selector_typos::{describe_problem, spire_only_selector_prefix};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_governance::token_issuer::describe_unlikely_selector;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::LeafSubject;
 use mintmark_identity::svid::x509::names::describe_ip_address;
+use mintmark_proto::code;
 
 use super::document::EntryDocument;
 
@@ -21,7 +22,7 @@ pub fn check_usable(entry: &EntryDocument, now: Timestamp) -> Result<(), Failure
     let id = &entry.spiffe_id;
     if let Some(why) = entry.expires_at.describe_problem(now) {
         let what = format!("the entry for {id} would never take effect");
-        return Err(Failure::new("MM-3206", Exit::Usage, what).with_reason(why));
+        return Err(Failure::new(code::EXPIRY_INVALID, what).with_reason(why));
     }
     Ok(())
 }
@@ -48,7 +49,7 @@ pub fn check_selectors(entry: &EntryDocument) -> Result<(), Failure> {
         "no process can match the {which} of the entry for {}",
         entry.spiffe_id
     );
-    Err(Failure::new("MM-3202", Exit::Usage, what)
+    Err(Failure::new(code::SELECTOR_INVALID, what)
         .with_reason(why)
         .with_next_step(
             "correct it; `mintmark explain --pid PID` lists the selectors of a process",

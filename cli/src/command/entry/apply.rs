@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::scope::Scope;
+use mintmark_proto::code;
 
 use super::requests::record_failure;
 use crate::command::apply::plan::{Change, Plan, Status, Verb};
@@ -102,7 +103,7 @@ pub async fn diff(args: &EntryFilesArgs, context: &Context) -> Result<(), Failur
         1 => "one entry differs from the files".to_owned(),
         count => format!("{count} entries differ from the files"),
     };
-    Err(Failure::new("MM-3209", Exit::Unhealthy, what))
+    Err(Failure::new(code::ENTRIES_DIFFER, what))
 }
 
 /// Returns the error that determines the exit code, and prints the others.

@@ -6,9 +6,10 @@ use mintmark_cli_common::context::Context;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::pagination::fetch_all;
+use mintmark_proto::code;
 use mintmark_proto::header::{EntryOrigin, ORIGIN_HEADER};
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -212,7 +213,7 @@ fn ignored_fields(requested: &EntryDocument, stored: &types::Entry) -> Option<Fa
         return None;
     };
     let what = format!("entry {} was stored without its {fields}", stored.id);
-    let failure = Failure::new("MM-3212", Exit::Failure, what)
+    let failure = Failure::new(code::ENTRY_FIELDS_DROPPED, what)
         .with_reason(format!(
             "servers before release {release} ignore these fields"
         ))
@@ -245,14 +246,12 @@ fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Fail
              for files, `mintmark entry apply` does both"
         ));
     }
-    let is_for_tenants = refused.reason().contains("this needs role tenant in");
-    if verb != "create" || !is_for_tenants {
+    if verb != "create" || refused.daemon_code() != Some(code::OUT_OF_ROLE) {
         return refused;
     }
     refused.with_next_step(
-        "with the developer role in that scope, you can create an entry that expires within 24 hours: add \
-         `--expires-at 8h`, or `expires_at` in a file. For a permanent entry, ask an admin for the tenant role \
-         (`mintmark grant create`)",
+        "ask an admin for that role (`mintmark grant create`). If you are a developer in that scope, you can create \
+         an entry that expires within 24 hours: add `--expires-at 8h`, or `expires_at` in a file",
     )
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Each error tells the user which flag or line to use to confirm the change.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 
 use super::document::EntryDocument;
 
@@ -19,7 +20,7 @@ pub fn stale(entry: &EntryDocument, expected_revision: i64) -> Failure {
         "the entry for {} was changed after the file was written, so nothing was applied",
         entry.spiffe_id
     );
-    Failure::new("MM-3655", Exit::Conflict, what)
+    Failure::new(code::ENTRY_FILE_OUTDATED, what)
         .with_reason(format!(
             "the file has revision {expected_revision} of entry {id}, but the cluster has {revision}"
         ))
@@ -34,7 +35,7 @@ pub fn too_many(kind: &str, count: usize, all: usize, allowed: Option<usize>) ->
     let usual = PRUNE_LIMIT_FLOOR.max(all.checked_div(PRUNE_LIMIT_DIVISOR).unwrap_or_default());
     (count > allowed.unwrap_or(usual)).then(|| {
         let what = format!("--prune would delete {count} of {all} {kind}, so nothing was applied");
-        Failure::new("MM-3656", Exit::Usage, what)
+        Failure::new(code::PRUNE_TOO_LARGE, what)
             .with_reason("the files may be incomplete")
             .with_next_step(format!(
                 "review the list with --dry-run. If it is correct, add `--prune-max {count}`"

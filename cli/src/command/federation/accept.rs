@@ -8,17 +8,19 @@ use clap::{Args, ValueEnum};
 use mintmark_cli_common::context::Context;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::bundle::document::SkippedKey;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
-use mintmark_identity::partner_bundle::{is_trust_problem, parse_bundle};
+use mintmark_identity::partner_bundle::parse_bundle;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::svid::x509::usability::check_bundle;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::convert::federation::relationship_to_spire;
+use mintmark_proto::legacy_messages::is_trust_problem;
 use mintmark_proto::mintmark::state::v1 as state;
 use mintmark_proto::spire::bundle as bundles;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
@@ -125,7 +127,7 @@ impl UpdateArgs {
             }
             if self.url.is_none() || self.profile.is_none() {
                 let what = format!("{} has no bundle endpoint yet", self.trust_domain);
-                let failure = Failure::new("MM-3004", Exit::Usage, what);
+                let failure = Failure::new(code::USAGE, what);
                 return Err(failure.with_next_step("specify both --url and --profile"));
             }
         }
@@ -176,7 +178,7 @@ impl AcceptArgs {
                 path.display(),
                 self.trust_domain
             );
-            Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
+            Failure::new(code::BUNDLE_INVALID, what).with_reason(problem)
         })?;
         // The pin expires with the invitation, because its key may have been compromised since.
         let is_current = bundle
@@ -200,7 +202,7 @@ impl AcceptArgs {
         let profile = EndpointProfile::parse(name, self.endpoint_id.as_deref());
         let profile = profile.map_err(|error| {
             let what = "cannot use the federated trust domain's bundle endpoint";
-            Failure::new("MM-3661", Exit::Usage, what).with_cause(&error)
+            Failure::new(code::PROFILE_INVALID, what).with_cause(&error)
         })?;
         Ok(Some(BundleEndpoint { url, profile }))
     }
@@ -216,7 +218,7 @@ impl AcceptArgs {
             let parsed = parse_bundle(&self.trust_domain, &text);
             let (bundle, skipped_keys) = parsed.map_err(|problem| {
                 let what = format!("{} contains no usable bundle", path.display());
-                Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
+                Failure::new(code::BUNDLE_INVALID, what).with_reason(problem)
             })?;
             let source = path.display().to_string();
             warnings.extend(skipped_key_warnings(&source, &skipped_keys));
@@ -238,7 +240,7 @@ impl AcceptArgs {
         let authorities = self.authorities.iter().map(String::as_str);
         let bundle = parse_authorities(&self.trust_domain, authorities).map_err(|problem| {
             let what = "--authorities has an invalid certificate; the invitation may be truncated";
-            Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
+            Failure::new(code::BUNDLE_INVALID, what).with_reason(problem)
         })?;
         Ok(Some(bundle))
     }
@@ -536,7 +538,7 @@ mod tests {
                 panic!("{flags}");
             };
             let new = args.merge(old).and_then(|args| args.endpoint());
-            let new = new.map_err(|failure| failure.code().to_owned())?;
+            let new = new.map_err(|failure| failure.code().to_string())?;
             Ok::<_, String>(new.as_ref().map(state::BundleEndpoint::from))
         };
         let (a, b) = ("https://a.test/", "https://b.test/");

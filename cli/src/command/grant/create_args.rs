@@ -7,13 +7,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::Selector;
+use mintmark_proto::code;
 use serde::Deserialize;
 
 use super::end_time::EndTime;
@@ -93,8 +94,7 @@ impl CreateArgs {
         let place = path.display();
         let file: File = toml::from_str(&text).map_err(|error| {
             Failure::new(
-                "MM-3601",
-                Exit::Usage,
+                code::GRANT_FILE_INVALID,
                 format!("{place} contains no grants"),
             )
             .with_cause(&error)
@@ -145,7 +145,7 @@ impl GrantFileEntry {
 }
 
 fn malformed(why: &str) -> Failure {
-    Failure::new("MM-3600", Exit::Usage, "the grant is invalid").with_reason(why)
+    Failure::new(code::GRANT_INVALID, "the grant is invalid").with_reason(why)
 }
 
 #[cfg(test)]

@@ -8,12 +8,13 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::planned_change::command;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::bundle::{Bundle, BundleCertificate, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::svid::x509::portability::check_portable_anchor;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::convert::bundle::{anchors_from_spire, bundle_to_spire};
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::other_change::Change;
@@ -191,7 +192,7 @@ pub(super) fn check_trust_domain(bundle: &types::Bundle, own: &TrustDomain) -> R
             let what = format!(
                 "the bundle contains an authority for {other}, but this cluster's trust domain is {own}"
             );
-            Err(Failure::new("MM-3791", Exit::Usage, what))
+            Err(Failure::new(code::SPIRE_DOMAIN_DIFFERS, what))
         }
     }
 }
@@ -298,8 +299,7 @@ impl MissingAuthorities {
     fn check_portable(&self) -> Result<(), Failure> {
         let refused = |cause: &dyn std::error::Error| {
             Failure::new(
-                "MM-3790",
-                Exit::Usage,
+                code::SPIRE_DATA_INVALID,
                 "SPIRE's bundle contains an unusable authority",
             )
             .with_cause(cause)

@@ -8,12 +8,13 @@ use mintmark_cli_common::federation::{federated_names, list_domains, warn_about_
 use mintmark_cli_common::planned_change::{put_bundle, put_federation};
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::bundle::{Bundle, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::federation::EndpointUrl;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{DurationText, longest_svid_ttl};
+use mintmark_proto::code;
 use mintmark_proto::convert::federation::endpoint_from_spire;
 use mintmark_proto::mintmark::cluster::v1::CheckEntriesRequest;
 use mintmark_proto::mintmark::cluster::v1::other_change::Change;
@@ -89,7 +90,7 @@ impl Importer<'_> {
             let domain = &bundle.trust_domain;
             let served = served_part(bundle, report).map_err(|why| {
                 let what = format!("SPIRE's bundle of {domain} is unusable");
-                Failure::new("MM-3790", Exit::Usage, what).with_reason(why)
+                Failure::new(code::SPIRE_DATA_INVALID, what).with_reason(why)
             });
             if let Some(endpoint) = known.get(domain) {
                 // If the servers fetch the bundle themselves, their copy is newer than SPIRE's.

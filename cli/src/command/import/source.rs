@@ -11,10 +11,11 @@ use base64::engine::general_purpose::STANDARD;
 use mintmark_cli_common::context::Context;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, channel_options, send_request};
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::pagination::fetch_all;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::bundle::{GetBundleRequest, ListFederatedBundlesRequest};
@@ -60,7 +61,7 @@ impl SpireRecords {
                 let what = format!(
                     "the SPIRE server's trust domain is {theirs}, but this cluster's is {local_domain}"
                 );
-                Err(Failure::new("MM-3791", Exit::Usage, what))
+                Err(Failure::new(code::SPIRE_DOMAIN_DIFFERS, what))
             }
             _ => Ok(()),
         }
@@ -303,7 +304,7 @@ fn unreadable(path: &Path, why: String) -> Failure {
         "{} is not the output of a SPIRE command with `-output json`",
         path.display()
     );
-    Failure::new("MM-3790", Exit::Usage, what).with_reason(why)
+    Failure::new(code::SPIRE_DATA_INVALID, what).with_reason(why)
 }
 
 /// Parses every document in the text, since users may concatenate the output of several commands.
@@ -331,7 +332,7 @@ pub async fn connect(
     let connected = network.connect_unix_with_peer_uid(socket).await;
     let (_, uid) = connected.map_err(|error| {
         let what = format!("cannot reach the SPIRE server at {}", socket.display());
-        Failure::new("MM-3021", Exit::Unavailable, what)
+        Failure::new(code::SOCKET_UNREACHABLE, what)
             .with_cause(&error)
             .with_next_step(
                 "run the command as root on the SPIRE server's host, and pass its configured `socket_path` with \
@@ -343,7 +344,7 @@ pub async fn connect(
             "{} is served by uid {uid}, which is not trusted",
             socket.display()
         );
-        return Err(Failure::new("MM-3792", Exit::Denied, what).with_next_step(
+        return Err(Failure::new(code::SPIRE_SOCKET_UNTRUSTED, what).with_next_step(
             "look up the user that your SPIRE server runs as, and pass its ID with --spire-uid; if the IDs \
              differ, this socket does not belong to SPIRE",
         ));

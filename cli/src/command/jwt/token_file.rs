@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::RetryWarnings;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::workload_api;
 use mintmark_client::workload_api::workload_api_failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::UnverifiedJwtSvid;
+use mintmark_proto::code;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::disk::{FileOwner, MODE_SECRET, READ_LEN_MAX};
 use mintmark_svid_files::export;
@@ -207,7 +208,7 @@ pub fn token_fetch_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) ->
     match error {
         ClientError::NoIdentity(_) if is_person => {
             let what = "no user with this SPIFFE ID has delegated to this workload";
-            Failure::new("MM-3417", Exit::Denied, what)
+            Failure::new(code::NO_DELEGATION, what)
                 .with_cause(error)
                 .with_next_step("ask that user to run `mintmark delegation create` with this workload's SPIFFE ID \
                      and the same audience")

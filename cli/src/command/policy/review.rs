@@ -1,6 +1,7 @@
 //! Checks a new policy through static analysis and by evaluating it against sample events.
 
 use mintmark_events::site_policy::{PolicyEvent, PolicyReview};
+use mintmark_proto::code;
 
 use super::input::samples;
 use super::lint::{lint, rule_name, suggestion};
@@ -28,8 +29,9 @@ pub fn review_policy(text: String) -> Result<PolicyReview, String> {
         let error = policy.judge(&event).err()?;
         let action = event.action;
         Some(format!(
-            "{}. This would deny an ordinary `{action}` with MM-1375",
-            summarize(&error)
+            "{}. This would deny an ordinary `{action}` with {}",
+            summarize(&error),
+            code::POLICY_FAILED
         ))
     });
     review.warnings.extend(failure);

@@ -2,9 +2,10 @@
 
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::to_one_line;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
+use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, Obstacle};
 use mintmark_proto::mintmark::raft::v1::CommandResult;
@@ -113,7 +114,7 @@ pub fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
     let lines = lines.map(|lines| lines.iter().map(|line| to_one_line(line)).collect());
     lines.ok_or_else(|| {
         let what = "this version does not support the requested action";
-        Failure::new("MM-3701", Exit::Usage, what)
+        Failure::new(code::ACTION_UNKNOWN, what)
             .with_next_step("use the same version as the servers: see `mintmark cluster status`")
     })
 }
@@ -143,7 +144,7 @@ mod tests {
             action: vec![0xff],
             ..ActionRequest::default()
         };
-        assert_eq!(words(&request).unwrap_err().code(), "MM-3701");
+        assert_eq!(words(&request).unwrap_err().code(), code::ACTION_UNKNOWN);
     }
 
     #[test]

@@ -8,13 +8,14 @@ use std::path::Path;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_client::approvals::get_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_governance::approval::{
     ActionStatement, RequestId, logged_key_and_signature, verify_approval,
 };
 use mintmark_governance::webauthn::Assertion;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_records::request_text::describe_request;
 use mintmark_tlog::leaf_hash;
@@ -89,7 +90,7 @@ pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
     }
     if approvals.is_empty() {
         let what = format!("request {id} has no approvals");
-        return Err(Failure::new("MM-3704", Exit::NotFound, what));
+        return Err(Failure::new(code::NO_APPROVAL, what));
     }
     let exported = ExportedRequest {
         format: FORMAT.to_owned(),
@@ -106,7 +107,7 @@ pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
         log_key,
     };
     let text = serde_json::to_string_pretty(&exported).map_err(|e| {
-        Failure::new("MM-3002", Exit::Failure, "cannot write the request").with_cause(&e)
+        Failure::new(code::ENCODING_FAILED, "cannot write the request").with_cause(&e)
     })?;
     context.output.print_raw(&(text + "\n"))
 }
@@ -115,7 +116,7 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     let text = context.read_text(file)?;
     let altered = |why: String| {
         let what = format!("{} is not an unmodified approval export", file.display());
-        Failure::new("MM-3705", Exit::Unhealthy, what).with_reason(why)
+        Failure::new(code::APPROVAL_INVALID, what).with_reason(why)
     };
     let exported: ExportedRequest =
         serde_json::from_str(&text).map_err(|error| altered(error.to_string()))?;

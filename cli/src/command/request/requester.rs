@@ -35,7 +35,7 @@ async fn find_name(requester: &str, context: &Context) -> Option<String> {
 
 /// Adds a hint to the error for a denied self-approval, which cannot be resolved by granting a different role.
 pub fn add_self_approval_hint(failure: Failure, request: &ActionRequest) -> Failure {
-    if !failure.reason().contains(&code::OUT_OF_ROLE.to_string()) {
+    if failure.daemon_code() != Some(code::OUT_OF_ROLE) {
         return failure;
     }
     let id = &request.id;

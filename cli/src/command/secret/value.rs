@@ -13,6 +13,7 @@ use mintmark_client::failure::{Exit, Failure, write_error};
 use mintmark_client::notice::{is_terminal_control, print_note};
 use mintmark_governance::workload_secret::SECRET_VALUE_MAX;
 use mintmark_identity::text::decode_text;
+use mintmark_proto::code;
 use nix::sys::stat::{SFlag, fstat};
 
 /// Maximum input size that can yield a valid value: a UTF-16 line with a byte order mark and CRLF.
@@ -65,14 +66,14 @@ impl SecretValueArgs {
         let mut input = Vec::new();
         source.read_to_end(&mut input).map_err(|error| {
             let what = format!("cannot read {}", self.file.display());
-            Failure::new("MM-3003", Exit::Usage, what).with_cause(&error)
+            Failure::new(code::FILE_UNREADABLE, what).with_cause(&error)
         })?;
         Ok(input)
     }
 }
 
 fn unusable() -> Failure {
-    Failure::new("MM-3880", Exit::Usage, "the value was not stored")
+    Failure::new(code::SECRET_INVALID, "the value was not stored")
 }
 
 /// Returns the value that the user most likely intended, with a warning if the input looks suspicious.
@@ -155,7 +156,7 @@ pub fn print_value(value: &[u8], context: &Context) -> Result<(), Failure> {
         Ok(text) if text.lines().all(is_printable) => context.output.print_raw(text),
         _ => {
             let what = "the value is binary, and the output is a terminal";
-            Err(Failure::new("MM-3882", Exit::Usage, what))
+            Err(Failure::new(code::SECRET_BINARY, what))
         }
     }
 }

@@ -12,9 +12,10 @@ use mintmark_cli_common::resource;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::pagination::fetch_all;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_records::leaf::join_token_leaf_subject;
@@ -78,7 +79,7 @@ pub async fn show(channel: Channel, input: &str, context: &Context) -> Result<()
     let hash = resolve(input, &tokens)?;
     // The input may be the token itself, so the error must not repeat it.
     if !tokens.iter().any(|token| token.token_sha256 == hash) {
-        let failure = Failure::new("MM-3955", Exit::NotFound, "the join token was not found");
+        let failure = Failure::new(code::ITEM_NOT_FOUND, "the join token was not found");
         return Err(failure.with_next_step("find it with `mintmark token list`"));
     }
     let id = join_token_leaf_subject(&hash);

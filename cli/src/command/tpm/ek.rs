@@ -7,6 +7,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::pem::encode_certificates;
+use mintmark_proto::code;
 use mintmark_tpm::certificate::EkCertificateError;
 use mintmark_tpm::{DEFAULT_DEVICE, KeyType, Tpm, TpmSettings};
 
@@ -36,13 +37,14 @@ pub async fn run(args: EkArgs, context: &Context) -> Result<(), Failure> {
     };
     let evidence = Tpm::new(&context.host, settings).evidence().await;
     let evidence = evidence.map_err(|error| {
-        Failure::new("MM-3800", Exit::Failure, "cannot read the endorsement key")
+        Failure::new(code::EK_UNREADABLE, "cannot read the endorsement key")
             .with_reason(error.to_string())
             .with_next_step(error.next_step())
     })?;
     if args.certificates && evidence.certificates.is_empty() {
         let message = EkCertificateError::Missing(args.key_type).to_string();
-        return Err(Failure::new("MM-3800", Exit::NotFound, message)
+        return Err(Failure::new(code::EK_UNREADABLE, message)
+            .with_exit(Exit::NotFound)
             .with_next_step("try another --key-type; enrolment needs only the hash"));
     }
     let hash = hex::encode(evidence.endorsement_key.sha256());

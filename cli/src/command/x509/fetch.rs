@@ -8,13 +8,14 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{Record, RetryWarnings, wait_until_output_closed};
 use mintmark_cli_common::record;
 use mintmark_client::connect::{REQUEST_TIMEOUT, with_deadline};
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_client::workload_api;
 use mintmark_client::workload_api::{IdentityChoice, workload_api_failure};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::verify::{Usage, VerifiedX509Svid, verify_own_x509_svid};
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
+use mintmark_proto::code;
 use mintmark_svid_files::agent_sources::{AgentSources, x509_source};
 use mintmark_svid_files::file_layout::{FileLayout, FileOptions};
 use mintmark_svid_files::file_set;
@@ -216,8 +217,7 @@ fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedSvid, F
         .map_err(|e| verification_failure(&e))?;
     let disagree = |what: &str| {
         Failure::new(
-            "MM-3424",
-            Exit::Unhealthy,
+            code::RESPONSE_INCONSISTENT,
             "the agent's response is inconsistent",
         )
         .with_reason(what)

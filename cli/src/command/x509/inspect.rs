@@ -6,7 +6,7 @@ use mintmark_cli_common::certificates::read_certificates;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::hybrid::{
     ALT_SIGNATURE_ALGORITHM, ALT_SIGNATURE_VALUE, SUBJECT_ALT_PUBLIC_KEY_INFO,
 };
@@ -15,6 +15,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::svid::x509::csr::AllowedKeyType;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use rustls_pki_types::CertificateDer;
 
 pub fn run(file: &Path, context: &Context) -> Result<(), Failure> {
@@ -91,12 +92,7 @@ pub fn key_type_name(spki: &[u8]) -> String {
 /// Returns the trust domain in the leaf certificate, which selects the bundle for verification.
 pub fn trust_domain_of_chain(chain: &[CertificateDer<'_>]) -> Result<TrustDomain, Failure> {
     let unknown = |why: String| {
-        Failure::new(
-            "MM-3427",
-            Exit::Unhealthy,
-            "the certificate is not an X.509-SVID",
-        )
-        .with_reason(why)
+        Failure::new(code::NOT_AN_SVID, "the certificate is not an X.509-SVID").with_reason(why)
     };
     let leaf = chain
         .first()
@@ -111,8 +107,7 @@ pub fn trust_domain_of_chain(chain: &[CertificateDer<'_>]) -> Result<TrustDomain
 fn parse<'d>(position: usize, der: &'d CertificateDer<'_>) -> Result<Certificate<'d>, Failure> {
     Certificate::parse(der.as_ref()).map_err(|e| {
         Failure::new(
-            "MM-3428",
-            Exit::Unhealthy,
+            code::CERTIFICATE_UNREADABLE,
             format!("cannot parse certificate {position}"),
         )
         .with_cause(&e)

@@ -7,13 +7,14 @@ use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_cli_common::{bundle, record};
 use mintmark_client::approvals::send_with_approval;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::KeyType;
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::pem;
 use mintmark_identity::svid::x509::names::describe_ip_address;
+use mintmark_proto::code;
 use mintmark_proto::spire::svid as wire;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_runtime::csr::signing_request;
@@ -32,10 +33,10 @@ pub async fn run(
     // Parse the ID only to report errors early. As in SPIRE, it is sent to the server in the CSR.
     spiffe_id_to_wire("--spiffe-id", id)?;
     let unusable = |e: &dyn std::error::Error| {
-        Failure::new("MM-3425", Exit::Usage, "cannot create the CSR").with_cause(e)
+        Failure::new(code::CSR_FAILED, "cannot create the CSR").with_cause(e)
     };
     if let Some(problem) = describe_ip_address(&dns_names) {
-        let failure = Failure::new("MM-3425", Exit::Usage, "cannot create the CSR");
+        let failure = Failure::new(code::CSR_FAILED, "cannot create the CSR");
         return Err(failure
             .with_reason(problem)
             .with_next_step("use a host name"));
@@ -54,8 +55,7 @@ pub async fn run(
     let minted = send_with_approval(context, "mint an X.509-SVID", asked, call).await?;
     let svid = minted.svid.ok_or_else(|| {
         Failure::new(
-            "MM-3426",
-            Exit::Failure,
+            code::NO_SVID_RETURNED,
             "the server's response contains no SVID",
         )
     })?;

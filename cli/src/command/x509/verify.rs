@@ -6,12 +6,13 @@ use mintmark_cli_common::certificates::read_certificates;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::bundle::{Bundle, BundleSet};
 use mintmark_identity::svid::x509::verify::{
     Usage, VerifiedX509Svid, X509SvidError, verify_x509_svid,
 };
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use rustls_pki_types::CertificateDer;
 
 use super::inspect;
@@ -55,8 +56,7 @@ pub fn run(
     };
     if require_hybrid && !svid.hybrid && !has_ml_dsa_root() {
         return Err(Failure::new(
-            "MM-3422",
-            Exit::Unhealthy,
+            code::SVID_NOT_POST_QUANTUM,
             "the SVID has no post-quantum signature",
         )
         .with_reason("its authority is not hybrid"));
@@ -71,8 +71,7 @@ pub fn single_bundle_set(
 ) -> Result<BundleSet, Failure> {
     let (bundle, _skipped) = Bundle::from_certificates(trust_domain, anchors).map_err(|e| {
         Failure::new(
-            "MM-3423",
-            Exit::Unhealthy,
+            code::ROOTS_UNUSABLE,
             "the bundle contains a certificate that is not a usable CA certificate",
         )
         .with_cause(&e)
@@ -83,5 +82,5 @@ pub fn single_bundle_set(
 }
 
 pub fn verification_failure(error: &X509SvidError) -> Failure {
-    Failure::new("MM-3421", Exit::Unhealthy, "the SVID failed verification").with_cause(error)
+    Failure::new(code::SVID_INVALID, "the SVID failed verification").with_cause(error)
 }

@@ -5,26 +5,24 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use mintmark_cli_common::output::print_error;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::shell::quote;
+use mintmark_proto::code;
 use mintmark_runtime::disk::Disk;
 
 /// Maximum length of a shebang line that Linux reads.
 const SCRIPT_LINE_MAX: u64 = 256;
-const CANNOT_START: &str = "MM-3131";
 const EXIT_NOT_EXECUTABLE: u8 = 126;
-const EXIT_NOT_FOUND: u8 = 127;
 
 /// Prints the error and returns the same exit code as a shell or `env`.
 pub fn report(program: &OsStr, error: &io::Error, disk: &dyn Disk) -> u8 {
     let program = program.to_string_lossy();
-    // The failure is only printed, so its `Exit` has no effect.
-    let failure = Failure::new(CANNOT_START, Exit::Usage, format!("cannot run `{program}`"))
+    let failure = Failure::new(code::EXEC_FAILED, format!("cannot run `{program}`"))
         .with_cause(error)
         .with_next_step(advice(&program, error.kind(), disk));
     print_error(&failure.to_string());
     match error.kind() {
-        ErrorKind::NotFound => EXIT_NOT_FOUND,
+        ErrorKind::NotFound => code::EXEC_FAILED.exit_status(),
         _ => EXIT_NOT_EXECUTABLE,
     }
 }

@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::remote::session::SessionKey;
 use mintmark_client::workload_api::IdentityChoice;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_runtime::disk::MODE_SECRET;
 use mintmark_workload_api::client::x509::{X509Identity, X509Update};
@@ -44,7 +45,7 @@ impl ExchangedSvid {
     ) -> Result<Self, Failure> {
         let spiffe_id = response.spiffe_id.parse::<SpiffeId>().map_err(|e| {
             let what = "the server's response contains no SVID";
-            Failure::new("MM-3426", Exit::Failure, what).with_cause(&e)
+            Failure::new(code::NO_SVID_RETURNED, what).with_cause(&e)
         })?;
         let not_after = Timestamp::from_unix_millis(response.not_after_ms);
         let svid_or_token_expiry = match response.jwt_not_after_ms {

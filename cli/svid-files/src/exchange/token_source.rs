@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -100,7 +101,7 @@ impl TokenSource {
             "pass a token file with --token-file".to_owned()
         };
         let what = "this job has no token to exchange";
-        Err(Failure::new("MM-3671", Exit::NotFound, what).with_next_step(next))
+        Err(Failure::new(code::NO_JOB_TOKEN, what).with_next_step(next))
     }
 
     /// Returns true if the source can supply another token after this one is used.
@@ -131,7 +132,7 @@ async fn request_github_token(
     }
     let failed = |why: String| {
         let what = "cannot get an ID token from GitHub Actions";
-        Failure::new("MM-3672", Exit::Unavailable, what).with_reason(why)
+        Failure::new(code::JOB_TOKEN_UNAVAILABLE, what).with_reason(why)
     };
     let address = url
         .parse::<WebAddress>()
@@ -175,7 +176,7 @@ mod tests {
         let host = MemoryHost::new(Timestamp::from_unix_secs(0), 1).host();
         let refused = request_github_token("http://127.0.0.1:9/t", "w", &host).await;
         let refused = refused.err().unwrap();
-        assert_eq!(refused.code(), "MM-3672");
+        assert_eq!(refused.code(), code::JOB_TOKEN_UNAVAILABLE);
     }
 
     #[test]

@@ -20,6 +20,7 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::workload_api::{self, workload_api_failure};
 use mintmark_identity::secret::SecretBytes;
+use mintmark_proto::code;
 use mintmark_runtime::environment::Environment;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::http::vault::{VaultApi, response_messages};
@@ -34,7 +35,6 @@ pub use self::settings::OpenBaoArgs;
 use self::settings::misconfigured;
 use super::secret_binding::Product;
 
-const LEASE_EXPIRED: &str = "MM-3883";
 /// Timeout per request, from connecting to the last byte.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
@@ -111,7 +111,7 @@ impl OpenBaoSession {
         let svids = svids.map_err(|e| workload_api_failure("fetch a JWT-SVID", &e))?;
         let Some(svid) = svids.into_iter().next() else {
             let what = "the agent returned no JWT-SVID";
-            return Err(Failure::new("MM-3752", Exit::Failure, what));
+            return Err(Failure::new(code::OPENBAO_FAILED, what).with_exit(Exit::Failure));
         };
         let own_name = role_name(&svid.spiffe_id);
         let role = args.role.as_deref().unwrap_or(&own_name);
@@ -159,7 +159,8 @@ impl OpenBaoSession {
                 .iter()
                 .filter(|(_, value)| !value.is_null());
             let names: Vec<&str> = fields.map(|(name, _)| name.as_str()).collect();
-            Failure::new("MM-3752", Exit::NotFound, what)
+            Failure::new(code::OPENBAO_FAILED, what)
+                .with_exit(Exit::NotFound)
                 .with_next_step(format!("use one of its fields: {}", names.join(", ")))
         })
     }
@@ -272,7 +273,8 @@ impl OpenBaoSession {
 
 fn warn_expired(path: &str, why: &str) {
     print_note(&format!(
-        "warning[{LEASE_EXPIRED}]: the credentials from {path} have expired, because {why}; restart the command to get new ones"
+        "warning[{}]: the credentials from {path} have expired, because {why}; restart the command to get new ones",
+        code::LEASE_EXPIRED
     ));
 }
 
@@ -403,7 +405,9 @@ impl Server {
             Exit::Denied => format!("{self} does not allow this process to {operation}"),
             _ => format!("cannot {operation} in {self}"),
         };
-        let failure = Failure::new("MM-3752", rejection.exit, what).with_reason(&rejection.reason);
+        let failure = Failure::new(code::OPENBAO_FAILED, what)
+            .with_exit(rejection.exit)
+            .with_reason(&rejection.reason);
         match rejection.exit {
             Exit::Unavailable => failure.with_next_step(format!(
                 "check that {} is the right address, that the server is unsealed, and that --vault-ca has its CA",

@@ -5,10 +5,11 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::str::FromStr;
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_governance::workload_secret::{SecretName, SecretNameError};
 use mintmark_identity::secret::SecretBytes;
+use mintmark_proto::code;
 use thiserror::Error;
 
 /// Linux limits `NAME=VALUE` with its terminating NUL to this many bytes (`MAX_ARG_STRLEN`).
@@ -113,7 +114,7 @@ impl SecretBinding {
             return Ok(OsStr::from_bytes(value));
         };
         let what = format!("the secret for {variable} cannot be passed in an environment variable");
-        Err(Failure::new("MM-3750", Exit::Usage, what)
+        Err(Failure::new(code::SECRET_UNFIT_FOR_ENV, what)
             .with_reason(reason)
             .with_next_step("use --secret-file instead of --secret"))
     }

@@ -10,10 +10,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::RetryWarnings;
-use mintmark_client::error_index::find_error_code;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::secret::SecretBytes;
+use mintmark_proto::code;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::disk::MODE_SECRET;
 use tokio::time::Instant;
@@ -136,8 +136,7 @@ impl Outage {
     /// Records a failure, and returns true if the file must be removed.
     fn record(&mut self, failure: &Failure) -> bool {
         // Errors returned by an agent always include an error code.
-        let is_absent =
-            failure.exit() == Exit::Unavailable && find_error_code(failure.reason()).is_none();
+        let is_absent = failure.exit() == Exit::Unavailable && failure.daemon_code().is_none();
         self.is_unavailable = failure.exit() == Exit::Unavailable;
         let since = self.agent_absent_since.unwrap_or_else(Instant::now);
         self.agent_absent_since = is_absent.then_some(since);
@@ -185,7 +184,7 @@ fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
     let above = parents.find(|parent| is_in_memory(parent));
     let above = above.ok_or_else(|| {
         let what = "this user has no writable in-memory file system for secret files";
-        Failure::new("MM-3753", Exit::Usage, what).with_next_step(format!(
+        Failure::new(code::NO_TMPFS, what).with_next_step(format!(
             "mount a tmpfs at {SHARED_MEMORY}, or set XDG_RUNTIME_DIR to one; or use --secret instead of \
              --secret-file"
         ))
@@ -212,7 +211,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_file_outlives_the_servers_but_not_a_long_absence_of_its_agent() {
-        let unavailable = |why| Failure::new("MM-3412", Exit::Unavailable, "").with_reason(why);
+        let unavailable = |why| Failure::new(code::AGENT_UNAVAILABLE, "").with_reason(why);
         let no_agent = unavailable("Connection refused");
         let no_server = unavailable("the agent has not heard from a server yet (MM-2013)");
         let mut outage = Outage::default();
@@ -222,7 +221,7 @@ mod tests {
         }
         assert!(outage.record(&no_agent));
         assert_eq!(outage.limit_delay(RETRY_DELAY_MAX), RECONNECT_DELAY_MAX);
-        assert!(outage.record(&Failure::new("MM-3751", Exit::Denied, "")));
+        assert!(outage.record(&Failure::new(code::SECRET_DENIED, "")));
         assert_eq!(outage.limit_delay(RETRY_DELAY_MAX), RETRY_DELAY_MAX);
     }
 

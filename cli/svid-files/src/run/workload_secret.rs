@@ -2,11 +2,11 @@
 
 use mintmark_cli_common::context::Context;
 use mintmark_client::connect::{channel_options, socket_channel};
-use mintmark_client::error_index::find_error_code;
-use mintmark_client::failure::{Exit, Failure};
-use mintmark_client::workload_api::{endpoint, workload_api_failure};
+use mintmark_client::failure::Failure;
+use mintmark_client::workload_api::{endpoint, is_agent_denied, workload_api_failure};
 use mintmark_governance::workload_secret::SecretName;
 use mintmark_identity::secret::SecretBytes;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::secrets::v1::workload_secrets_client::WorkloadSecretsClient;
 use mintmark_proto::mintmark::secrets::v1::{WatchSecretRequest, WatchSecretResponse};
 use mintmark_runtime::dial::DialTarget;
@@ -63,18 +63,14 @@ impl WorkloadSecretStream {
 
 fn refused(name: &SecretName, status: Status) -> Failure {
     // Creating an entry does not help if the workload's agent is banned or evicted.
-    let is_agent_denied = matches!(
-        find_error_code(status.message()),
-        Some("MM-2011" | "MM-2012")
-    );
-    if status.code() == Code::PermissionDenied && !is_agent_denied {
+    if status.code() == Code::PermissionDenied && !is_agent_denied(status.message()) {
         let what = format!("this process is not authorized to read the secret {name}");
         // The agent's advice is meant for Envoy, which names secrets differently.
-        let why = match find_error_code(status.message()) {
-            Some("MM-2010") => "none of its entries has a secret with this name",
+        let why = match code::Code::find(status.message()) {
+            Some(code::SECRET_UNKNOWN) => "none of its entries has a secret with this name",
             _ => status.message(),
         };
-        return Failure::new("MM-3751", Exit::Denied, what).with_reason(why).with_next_step(
+        return Failure::new(code::SECRET_DENIED, what).with_reason(why).with_next_step(
             "grant the secret to an entry that matches the `mintmark run` process (by `unix:uid`, for example), \
              not the command after --. `mintmark explain --uid UID` lists a user's entries",
         );

@@ -7,6 +7,7 @@ use mintmark_archive::layout::events_at;
 use mintmark_client::BoxFuture;
 use mintmark_client::failure::Failure;
 use mintmark_events::gap::add_gap;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_records::leaf::{DECISION_ACCEPTED, REASON_ACCEPTED_LOSS};
 use mintmark_tlog::tile::TILE_WIDTH;
@@ -59,7 +60,7 @@ impl SignedLog<'_> {
     pub fn is_damage(&self, failure: &Failure) -> bool {
         match self.source {
             LogSource::Server(..) => is_absent(failure) || is_damaged_object(failure),
-            LogSource::Archive(..) => is_absent(failure) || failure.code() == "MM-3501",
+            LogSource::Archive(..) => is_absent(failure) || failure.code() == code::LOG_INVALID,
             LogSource::InMemoryFiles(_) => is_absent(failure),
             LogSource::Web(_) | LogSource::Folder(_) => false,
         }

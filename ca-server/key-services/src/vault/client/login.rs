@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::{HeaderValue, StatusCode};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
@@ -146,7 +147,10 @@ impl VaultClient {
         // A locked role returns 403 even for the correct secret, so only 400 indicates an invalid secret.
         if has_lockout && status == StatusCode::BAD_REQUEST {
             let retry_at = now.saturating_add(REJECTED_SECRET_PAUSE).floor_to_second();
-            error.detail += &format!(" (next automatic login with this secret ID: {retry_at})");
+            error.detail += &format!(
+                " ({}: next automatic login with this secret ID: {retry_at})",
+                code::LOGIN_PAUSED
+            );
             session.rejected = Some(RejectedSecret {
                 secret,
                 retry_at,

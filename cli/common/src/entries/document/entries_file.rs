@@ -2,8 +2,9 @@
 //!
 //! Errors give the line number and, where possible, a suggested fix.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::text::find_lookalike_character;
+use mintmark_proto::code;
 use mintmark_runtime::config::YamlDocument;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
@@ -106,7 +107,7 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
             why.push_str("\nJSON does not support comments: remove the lines that start with //");
         }
         let what = format!("cannot read entries from {name}");
-        Failure::new("MM-3201", Exit::Usage, what)
+        Failure::new(code::ENTRY_FILE_INVALID, what)
             .with_reason(why)
             .with_next_step("see the example in `mintmark entry create --help`")
     };

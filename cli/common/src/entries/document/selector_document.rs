@@ -1,8 +1,9 @@
 //! Entry selectors, written as strings (`unix:uid:1000`) or objects (`{type, value}`). Either a single selector or a
 //! list is accepted.
 
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
 use mintmark_identity::selector::Selector;
+use mintmark_proto::code;
 use mintmark_proto::spire::types;
 use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -49,8 +50,7 @@ impl SelectorDocument {
                 false => "use the format type:value, such as unix:uid:1000".to_owned(),
             };
             Failure::new(
-                "MM-3202",
-                Exit::Usage,
+                code::SELECTOR_INVALID,
                 format!("invalid selector: `{text}`"),
             )
             .with_cause(&e)

@@ -78,6 +78,8 @@ mod tests {
     use mintmark_identity::clock::ManualClock;
     use tokio::time::Instant;
 
+    use mintmark_proto::code;
+
     use super::*;
 
     const HOUR: u64 = 3600;
@@ -93,7 +95,9 @@ mod tests {
         let renew = async || {
             requests.set(requests.get() + 1);
             let ttl = server(start.elapsed().as_secs());
-            ttl.ok_or_else(|| Failure::new("MM-3752", Exit::Unavailable, "unavailable"))
+            ttl.ok_or_else(|| {
+                Failure::new(code::OPENBAO_FAILED, "unavailable").with_exit(Exit::Unavailable)
+            })
         };
         lease
             .keep(&ManualClock::default(), "the lease", renew)

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use http::HeaderValue;
-use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::failure::Failure;
+use mintmark_proto::code;
 use mintmark_runtime::environment::Environment;
 use mintmark_runtime::http::address::WebAddress;
 
@@ -139,7 +140,7 @@ fn parse_address(prefix: &str, text: &str) -> Result<WebAddress, Failure> {
 }
 
 pub(super) fn misconfigured(what: String) -> Failure {
-    Failure::new("MM-3752", Exit::Usage, what)
+    Failure::new(code::OPENBAO_FAILED, what)
 }
 
 #[cfg(test)]
