@@ -205,14 +205,9 @@ fn not_ready(pod: &DaemonPod) -> Finding {
     } else {
         format!("the {kind} on node {node} is not ready")
     };
-    Finding {
-        id: "pods",
-        about: pod.name.clone(),
-        severity: Severity::Warning,
-        what,
-        why: "",
-        fix: pod.diagnostic_command(),
-    }
+    Finding::new("pods", Severity::Warning, what)
+        .about(&pod.name)
+        .fix(pod.diagnostic_command())
 }
 
 /// Replaces the advice to start servers if the quorum is lost and they have no pods, as after a reinstallation with a
@@ -224,16 +219,13 @@ fn advise_on_quorum(finding: Finding, installation: &ClusterInstallation) -> Fin
     let DaemonPod {
         namespace, name, ..
     } = &installation.server;
-    let stopped = finding
-        .fix
-        .strip_prefix("start ")
-        .and_then(|rest| rest.split_once(':'));
-    let (Some((stopped, _)), Some((stateful_set, _))) = (stopped, name.rsplit_once('-')) else {
+    let Some((stateful_set, _)) = name.rsplit_once('-') else {
         return finding;
     };
-    let highest_ordinal = stopped
-        .split(" and ")
-        .filter(|member| installation.pods.iter().all(|pod| pod.name != *member))
+    let highest_ordinal = finding
+        .targets
+        .iter()
+        .filter(|member| installation.pods.iter().all(|pod| pod.name != **member))
         .filter_map(|member| {
             member
                 .strip_prefix(stateful_set)?
@@ -326,20 +318,13 @@ mod tests {
             pods: vec![server_pod()],
             server: server_pod(),
         };
-        let advise = |fix: &str| {
-            let finding = Finding {
-                id: "quorum",
-                severity: Severity::Critical,
-                fix: fix.to_owned(),
-                ..not_ready(&server_pod())
-            };
-            advise_on_quorum(finding, &installation).fix
+        let advise = |stopped: &[&str]| {
+            let finding = Finding::new("quorum", Severity::Critical, "").fix("start them");
+            advise_on_quorum(finding.with_targets(stopped), &installation).fix
         };
-        let fix = advise("start ca-server-2 and ca-server-1: systemctl");
+        let fix = advise(&["ca-server-2", "ca-server-1"]);
         assert!(fix.starts_with("set servers.count=3 "), "{fix}");
-        for unchanged in ["start ca-server-0: systemctl", "start vm-1: systemctl"] {
-            assert_eq!(advise(unchanged), unchanged);
-        }
+        assert_eq!(advise(&["ca-server-0", "vm-1"]), "start them");
     }
 
     #[test]

@@ -140,10 +140,10 @@ fn allow_pending_token(findings: &mut [Finding], token: &Path, context: &Context
     if context.host.disk.exists(token).unwrap_or(true) {
         return;
     }
-    let missing = format!("cannot use {}", token.display());
+    let missing = token.display().to_string();
     for finding in findings
         .iter_mut()
-        .filter(|one| one.what.starts_with(&missing))
+        .filter(|one| one.targets.contains(&missing))
     {
         finding.severity = Severity::Warning;
     }

@@ -121,6 +121,9 @@ pub struct Finding {
     /// The command or instruction that fixes it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub fix: String,
+    /// The servers or files that the fix acts on, for callers that adapt the finding.
+    #[serde(skip)]
+    pub targets: Vec<String>,
 }
 
 impl Finding {
@@ -137,6 +140,7 @@ impl Finding {
             what: what.into(),
             why: "",
             fix: String::new(),
+            targets: Vec::new(),
         }
     }
 
@@ -163,9 +167,17 @@ impl Finding {
         Self { why, ..self }
     }
 
+    pub fn with_targets(self, targets: impl IntoIterator<Item = impl ToString>) -> Self {
+        let targets = targets.into_iter().map(|one| one.to_string()).collect();
+        Self { targets, ..self }
+    }
+
     pub fn fix(self, fix: impl Into<String>) -> Self {
-        let fix = fix.into();
-        Self { fix, ..self }
+        Self {
+            fix: fix.into(),
+            targets: Vec::new(),
+            ..self
+        }
     }
 
     /// Returns the commands of the fix, in order. Words in capitals, such as `FILE`, are values that only the operator knows.

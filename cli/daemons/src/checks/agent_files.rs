@@ -26,26 +26,29 @@ pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let needed = bundle.chain(token);
     let needed = needed.filter(|(path, _)| !is_permission_denied(path, disk));
     let faults = needed.filter_map(|(path, is_secret)| {
-        file_problem_and_fix(path, is_secret, disk).or_else(|| {
-            let kind = if is_secret {
-                Content::Secret
-            } else {
-                Content::Bundle
-            };
-            let checked = why_hidden(path, disk)
-                .is_none()
-                .then(|| check(path, kind, &config.trust_domain, disk));
-            let (problem, file) = (checked?.err()?, path.display());
-            Some((
-                format!("{file} {problem}"),
-                format!("put {} there: {file}", expected(kind)),
-            ))
-        })
+        file_problem_and_fix(path, is_secret, disk)
+            .or_else(|| {
+                let kind = if is_secret {
+                    Content::Secret
+                } else {
+                    Content::Bundle
+                };
+                let checked = why_hidden(path, disk)
+                    .is_none()
+                    .then(|| check(path, kind, &config.trust_domain, disk));
+                let (problem, file) = (checked?.err()?, path.display());
+                Some((
+                    format!("{file} {problem}"),
+                    format!("put {} there: {file}", expected(kind)),
+                ))
+            })
+            .zip(Some(path))
     });
-    let findings = faults.map(|(what, fix)| {
+    let findings = faults.map(|((what, fix), path)| {
         Finding::new("files", Severity::Critical, what)
             .with_reason("the agent cannot join without it")
             .fix(fix)
+            .with_targets([path.display()])
             .about("agent")
     });
     findings.collect()

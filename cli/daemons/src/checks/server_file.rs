@@ -262,11 +262,12 @@ fn own_secrets(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     };
     let faults = kek.into_iter().chain(token);
     let faults = faults.filter(|path| !is_permission_denied(path, disk));
-    let faults = faults.filter_map(|path| file_problem_and_fix(path, true, disk));
-    let findings = faults.map(|(what, fix)| {
+    let faults = faults.filter_map(|path| file_problem_and_fix(path, true, disk).zip(Some(path)));
+    let findings = faults.map(|((what, fix), path)| {
         Finding::new("files", Severity::Critical, what)
             .with_reason("without it, the server cannot start or stays sealed")
             .fix(fix)
+            .with_targets([path.display()])
     });
     findings.collect()
 }

@@ -34,7 +34,8 @@ fn quorum(status: &Status, path: &Path) -> Finding {
         let what = format!("nothing is issued, because most servers are unreachable: {names}");
         return Finding::new("quorum", Severity::Critical, what)
             .with_reason("workloads keep their SVIDs until they expire; no data is lost")
-            .fix(start(&silent_voters, path));
+            .fix(start(&silent_voters, path))
+            .with_targets(silent_voters.iter().map(|one| &one.name));
     }
     if status.leader == 0 && silent_voters.is_empty() {
         return Finding::new("quorum", Severity::Critical, "there is no leader")
@@ -96,6 +97,7 @@ fn failed_commit(commit: &CommitOutcome, silent_voters: &[&Member], path: &Path)
     Finding::new("quorum", Severity::Critical, commit.to_string())
         .with_reason("this server cannot accept changes or issue SVIDs")
         .fix(fix)
+        .with_targets(silent_voters.iter().map(|one| &one.name))
 }
 
 /// Describes a stopped server, and notes if its disk was full in its last health report.
