@@ -40,6 +40,14 @@ fn wrong_words_and_absent_daemons_are_named() {
 }
 
 #[test]
+fn help_explains_an_error_code() {
+    let output = command(&["help", "mm-3203"]).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(text.starts_with("MM-3203: "), "{text}");
+    assert!(text.contains("(2).\nnext: "), "{text}");
+}
+
+#[test]
 fn variables_of_two_clusters_are_noticed() {
     let scratch = tempfile::tempdir().unwrap();
     std::fs::write(scratch.path().join("endpoints.json"), "{}").unwrap();
