@@ -136,7 +136,7 @@ mod tests {
     use crate::failure::Exit;
 
     #[test]
-    fn who_is_refused_learns_which_command_explains_it() {
+    fn a_refusal_names_the_command_that_explains_it() {
         for (reason, command) in [
             (
                 "no identity issued (MM-2003: no registration entry matches this process)",

@@ -169,7 +169,7 @@ fn next_step(
 }
 
 /// Caps a retry delay, so that the agent can still renew if a server recovers before the SVID expires.
-fn before_it_ends(pause: Duration, end: Option<Timestamp>, now: Timestamp) -> Duration {
+fn cap_retry_delay(pause: Duration, end: Option<Timestamp>, now: Timestamp) -> Duration {
     let end = end.filter(|end| *end > now);
     end.map_or(pause, |end| {
         pause.min(max_renewal_retry_delay(now, end, RETRY_FIRST))
@@ -178,7 +178,7 @@ fn before_it_ends(pause: Duration, end: Option<Timestamp>, now: Timestamp) -> Du
 
 /// Returns the maximum time between checks. Periodic checks are needed because a forward clock jump can expire the SVID
 /// without waking the agent, and servers would then reject it.
-fn look_again(identity: Option<&StoredIdentity>) -> Duration {
+fn clock_recheck_interval(identity: Option<&StoredIdentity>) -> Duration {
     identity.map_or(Duration::MAX, |own| own.svid.validity().lifetime() / 20)
 }
 
@@ -257,7 +257,9 @@ impl AgentSvidManager {
             attempts.begin_step(step);
             let started_at = Instant::now();
             let wait = match step {
-                IdentityStep::Wait(at) => at.since(now).min(look_again(identity.as_ref())),
+                IdentityStep::Wait(at) => {
+                    at.since(now).min(clock_recheck_interval(identity.as_ref()))
+                }
                 step => match self.perform(step, identity.as_ref(), &stop).await {
                     Some(Ok(fresh)) => {
                         attempts.record_success();
@@ -278,17 +280,15 @@ impl AgentSvidManager {
                         let pause =
                             attempts.pause_after(step, failure, started_at.elapsed(), draw)?;
                         let end = identity.as_ref().map(|own| own.svid.validity().not_after);
-                        before_it_ends(pause, end, self.host.clock.now())
+                        cap_retry_delay(pause, end, self.host.clock.now())
                     }
                     None => return Ok(()),
                 },
             };
-            let wait = self.bounded(wait, identity.as_ref());
-            let wait = if kept {
-                wait
-            } else {
-                wait.min(SAVE_RETRY_DELAY)
-            };
+            let mut wait = self.bounded(wait, identity.as_ref());
+            if !kept {
+                wait = wait.min(SAVE_RETRY_DELAY);
+            }
             tokio::select! {
                 () = sleep_until_renewal(&*self.host.clock, wait) => {}
                 changed = trust.changed() => {
@@ -598,7 +598,7 @@ mod tests {
             ("there is none", long, None, long),
         ];
         for (case, pause, end, expected) in cases {
-            assert_eq!(before_it_ends(pause, end, now), expected, "{case}");
+            assert_eq!(cap_retry_delay(pause, end, now), expected, "{case}");
         }
     }
 }

@@ -113,7 +113,7 @@ impl SvidRotation {
             let room = BATCHES_MAX.saturating_sub(batches.len());
             let reserve = (BATCHES_MAX + URGENT_BATCHES_MAX).saturating_sub(batches.len() + room);
             let plan = self.plan(&mut planner, batch_size.saturating_mul(room + reserve));
-            self.tidy(&plan);
+            self.apply_local_steps(&plan);
             self.purge_tokens(&mut last_purge);
             self.count(&self.cache.current());
             let due = self.admit(due(&plan), batch_size.saturating_mul(room));
@@ -138,7 +138,7 @@ impl SvidRotation {
                     planner.reconsider(keys.iter().map(|(held, _)| held.entry.id.clone()));
                     batches.extend(self.request(keys));
                 }
-                () = self.loop_waker.wait() => self.forget_passing_failures(&mut planner),
+                () = self.loop_waker.wait() => self.clear_transient_failures(&mut planner),
                 () = sleep => {}
                 () = stop.cancelled() => return,
             }
@@ -189,7 +189,7 @@ impl SvidRotation {
     }
 
     /// Executes the steps of a plan that do not require a server.
-    fn tidy(&self, plan: &RotationPlan) {
+    fn apply_local_steps(&self, plan: &RotationPlan) {
         let now = self.host.clock.now();
         let drops: Vec<&EntryId> = plan
             .actions
@@ -278,7 +278,7 @@ impl SvidRotation {
             (before, now) => before.is_none() && now.is_some(),
         };
         // Retry SVIDs that failed verification because of an unknown authority.
-        self.forget_passing_failures(planner);
+        self.clear_transient_failures(planner);
         *seen = now_bundle;
         if !shrank || state.svids.is_empty() {
             return;
@@ -560,7 +560,7 @@ impl SvidRotation {
 
     /// Clears transient failures after a reconnect or bundle change, so that they are retried immediately. Entries that
     /// still have an SVID keep their backoff, to avoid flooding a recovered server.
-    fn forget_passing_failures(&self, planner: &mut RotationPlanner) {
+    fn clear_transient_failures(&self, planner: &mut RotationPlanner) {
         let state = self.cache.current();
         self.cache.with_progress(|progress| {
             let forgotten = progress.attempts.extract_if(.., |id, attempt| {

@@ -82,11 +82,11 @@ pub struct ServerTrust {
     /// Sequence number of the most recently persisted server bundle.
     watch_saved_sequence: Arc<watch::Sender<u64>>,
     /// The highest sequence received from a server or statement. Locked while the bundle changes.
-    told: Arc<Mutex<u64>>,
+    received_sequence: Arc<Mutex<u64>>,
     /// The file's content, if known. Locked while the file is written.
     on_disk: Arc<tokio::sync::Mutex<Option<Arc<ClusterAuthorities>>>>,
     /// Whether an operator has configured a new bundle. That bundle is used until the servers send an update.
-    given_anew: bool,
+    is_reconfigured: bool,
     /// Digest of the newly configured bundle. It is only recorded once a later bundle has been saved, so that the
     /// configured bundle is applied again if the agent restarts before then.
     given: Arc<Mutex<Option<ConfiguredBundle>>>,
@@ -125,7 +125,7 @@ impl ServerTrust {
             Some(path) => ConfiguredBundle::look(disk.as_ref(), path, &file),
             None => ConfiguredBundle::AsBefore,
         };
-        let mut given_anew =
+        let mut is_reconfigured =
             configured_bundle_path.is_some() && matches!(given, ConfiguredBundle::Anew { .. });
         let saved = kept.clone();
         let mut noted_later = None;
@@ -141,7 +141,7 @@ impl ServerTrust {
                     pins.record_new_roots();
                 }
                 let stricter = kept.filter(|kept| only_lifts_post_quantum(&configured, kept));
-                given_anew &= stricter.is_none();
+                is_reconfigured &= stricter.is_none();
                 stricter.unwrap_or_else(|| {
                     tracing::info!("switching to the configured trust bundle");
                     configured
@@ -153,16 +153,16 @@ impl ServerTrust {
             }
             (None, None, _) => return Err(TrustError::NoTrustAnchor),
         };
-        let on_disk = saved.filter(|_| !given_anew).map(Arc::new);
+        let on_disk = saved.filter(|_| !is_reconfigured).map(Arc::new);
         // Only bundles from servers have meaningful sequence numbers.
-        let told = on_disk.as_ref().and_then(|kept| kept.bundle().sequence);
+        let received_sequence = on_disk.as_ref().and_then(|kept| kept.bundle().sequence);
         Ok(Self {
             current: Arc::new(ArcSwap::from_pointee(present)),
             replacement_count: Arc::new(watch::Sender::new(0)),
             watch_saved_sequence: Arc::new(watch::Sender::new(0)),
-            told: Arc::new(Mutex::new(told.unwrap_or(0))),
+            received_sequence: Arc::new(Mutex::new(received_sequence.unwrap_or(0))),
             on_disk: Arc::new(tokio::sync::Mutex::new(on_disk)),
-            given_anew,
+            is_reconfigured,
             given: Arc::new(Mutex::new(noted_later)),
             pins,
             file,
@@ -182,7 +182,7 @@ impl ServerTrust {
 
     /// Returns true if the bundle cached at startup is newer than the trusted one.
     fn is_overtaken(&self, cached: &Bundle) -> bool {
-        !self.given_anew
+        !self.is_reconfigured
             && !self.pins.is_pin_changing()
             && cached.sequence > self.current_authorities().bundle().sequence
     }
@@ -201,12 +201,12 @@ impl ServerTrust {
     /// Adopts a verified bundle unless a newer bundle has already been received. Concurrent responses can arrive out of
     /// order, and servers may lag.
     pub fn update(&self, trust: Arc<ClusterAuthorities>) -> BundleUpdateOutcome {
-        let mut told = self.told.lock();
+        let mut received_sequence = self.received_sequence.lock();
         let sequence = trust.bundle().sequence.unwrap_or(0);
-        if sequence < *told {
+        if sequence < *received_sequence {
             return BundleUpdateOutcome::Older;
         }
-        *told = sequence;
+        *received_sequence = sequence;
         if self.current_authorities() == trust {
             return BundleUpdateOutcome::Same;
         }
@@ -231,8 +231,8 @@ impl ServerTrust {
     /// Returns true if a newer bundle has already been received.
     #[must_use]
     pub fn is_outdated(&self, bundle: &Bundle) -> bool {
-        let told = self.told.lock();
-        bundle.sequence.unwrap_or(0) < *told
+        let received_sequence = self.received_sequence.lock();
+        bundle.sequence.unwrap_or(0) < *received_sequence
     }
 
     /// Watches the sequence number of the most recently persisted server bundle.

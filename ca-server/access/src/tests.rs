@@ -48,7 +48,7 @@ fn holder(id: &str, caller_rights: CallerRights) -> Caller {
     Caller::verified(&svid(id), caller_rights, "10.0.0.1".to_owned())
 }
 
-fn standing(admin: bool, agent: Option<Result<Serial, AgentDenial>>) -> CallerRights {
+fn rights_with(admin: bool, agent: Option<Result<Serial, AgentDenial>>) -> CallerRights {
     CallerRights {
         admin,
         agent,
@@ -64,11 +64,11 @@ fn operator(role: OperatorRole, scope: &str) -> Caller {
         scope: scope.parse().unwrap(),
     };
     let scoped_roles = Some(Ok([power].into_iter().collect()));
-    let standing = CallerRights {
+    let rights_with = CallerRights {
         roles: scoped_roles,
-        ..standing(false, None)
+        ..rights_with(false, None)
     };
-    holder("spiffe://example.org/ops", standing)
+    holder("spiffe://example.org/ops", rights_with)
 }
 
 fn allowed(caller: &Caller) -> BTreeSet<&'static str> {
@@ -79,7 +79,7 @@ fn allowed(caller: &Caller) -> BTreeSet<&'static str> {
 }
 
 #[test]
-fn nobody_may_only_attest_join_and_read_what_is_public() {
+fn anonymous_callers_may_only_attest_join_and_read_public_data() {
     let expected = BTreeSet::from([
         "agent.AttestAgent",
         "bundle.GetBundle",
@@ -98,7 +98,7 @@ fn nobody_may_only_attest_join_and_read_what_is_public() {
         "mintmark.signin.WhoAmI",
     ]);
     assert_eq!(allowed(&Caller::anonymous("10.0.0.1".to_owned())), expected);
-    let workload = holder("spiffe://example.org/db", standing(false, None));
+    let workload = holder("spiffe://example.org/db", rights_with(false, None));
     assert_eq!(
         allowed(&workload),
         expected,
@@ -110,7 +110,7 @@ fn nobody_may_only_attest_join_and_read_what_is_public() {
 
 #[test]
 fn an_agent_may_serve_itself_and_administer_nothing() {
-    let agent = holder(AGENT, standing(false, Some(Ok(serial()))));
+    let agent = holder(AGENT, rights_with(false, Some(Ok(serial()))));
     let allowed = allowed(&agent);
     for action in [
         "agent.RenewAgent",
@@ -132,7 +132,7 @@ fn an_agent_may_serve_itself_and_administer_nothing() {
 fn administrators_may_not_act_as_agents() {
     for caller in [
         Caller::local(),
-        holder("spiffe://example.org/ops", standing(true, None)),
+        holder("spiffe://example.org/ops", rights_with(true, None)),
     ] {
         let allowed = allowed(&caller);
         assert!(allowed.contains("entry.BatchCreateEntry"));
@@ -144,7 +144,7 @@ fn administrators_may_not_act_as_agents() {
 
 #[test]
 fn only_the_private_socket_changes_authorities_and_servers() {
-    let admin = holder("spiffe://example.org/ops", standing(true, None));
+    let admin = holder("spiffe://example.org/ops", rights_with(true, None));
     for action in [
         Action::PrepareAuthority,
         Action::TaintAuthority,
@@ -170,13 +170,13 @@ fn only_the_private_socket_changes_authorities_and_servers() {
 }
 
 #[test]
-fn an_agent_that_is_not_accepted_hears_why() {
+fn a_rejected_agent_gets_the_reason() {
     for denial in [
         AgentDenial::Banned,
         AgentDenial::NotActive,
         AgentDenial::NotAttested,
     ] {
-        let agent = holder(AGENT, standing(false, Some(Err(denial))));
+        let agent = holder(AGENT, rights_with(false, Some(Err(denial))));
         match decide(&agent, Action::RenewAgent) {
             Err(AccessDenied::Agent { source, .. }) => assert_eq!(source, denial),
             other => panic!("{other:?}"),
@@ -195,14 +195,14 @@ fn an_agent_that_is_not_accepted_hears_why() {
 #[test]
 fn permits_name_their_actor() {
     let actor = |caller: &Caller, action| decide(caller, action).unwrap().actor().clone();
-    let agent = holder(AGENT, standing(false, Some(Ok(serial()))));
+    let agent = holder(AGENT, rights_with(false, Some(Ok(serial()))));
     assert_eq!(actor(&agent, Action::Sync).kind(), Kind::Agent);
     assert_eq!(actor(&agent, Action::Sync).spiffe_id, AGENT);
     assert_eq!(
         actor(&Caller::local(), Action::BanAgent).kind(),
         Kind::Local
     );
-    let admin = holder("spiffe://example.org/ops", standing(true, None));
+    let admin = holder("spiffe://example.org/ops", rights_with(true, None));
     assert_eq!(actor(&admin, Action::BanAgent).kind(), Kind::Admin);
     let nobody = Caller::anonymous("10.0.0.1".to_owned());
     assert_eq!(actor(&nobody, Action::AttestAgent).kind(), Kind::Nobody);
@@ -210,7 +210,7 @@ fn permits_name_their_actor() {
 
 #[test]
 fn an_agent_marked_admin_is_named_as_what_it_acts_as() {
-    let both = holder(AGENT, standing(true, Some(Ok(serial()))));
+    let both = holder(AGENT, rights_with(true, Some(Ok(serial()))));
     let acting = |action| decide(&both, action).unwrap().actor().kind();
     assert_eq!(acting(Action::Sync), Kind::Agent);
     assert_eq!(acting(Action::BanAgent), Kind::Admin);
@@ -416,12 +416,12 @@ fn only_admins_ask_for_what_is_for_the_private_socket_and_only_while_others_appr
             scope: "/".parse().unwrap(),
         };
         let roles = Some(Ok([power].into_iter().collect()));
-        let standing = CallerRights {
+        let rights_with = CallerRights {
             roles,
             approvals_enabled,
-            ..standing(false, None)
+            ..rights_with(false, None)
         };
-        holder("spiffe://example.org/ops", standing)
+        holder("spiffe://example.org/ops", rights_with)
     };
     let local = Action::ALL
         .iter()
@@ -479,11 +479,11 @@ fn the_table_of_roles_and_scopes() {
         let ops = SpiffeId::parse(&spiffe_id_text("/ops")).unwrap();
         let scoped_roles =
             svid_status::operator_roles(&ops, None, &cluster.state, cluster.timestamp());
-        let standing = CallerRights {
+        let rights_with = CallerRights {
             roles: scoped_roles,
-            ..standing(false, None)
+            ..rights_with(false, None)
         };
-        let caller = holder(ops.as_str(), standing);
+        let caller = holder(ops.as_str(), rights_with);
         let permit = decide(&caller, Action::ListEntries).unwrap();
         assert_eq!(*permit.actor(), role_actor("/ops"));
         let view = permit.view(&cluster.state);
@@ -511,7 +511,7 @@ fn the_table_of_roles_and_scopes() {
 }
 
 #[test]
-fn who_lacks_a_role_hears_which_and_who_gives_it() {
+fn a_denial_names_the_missing_role_and_how_to_grant_it() {
     let refused = decide(
         &operator(OperatorRole::Developer, "/acme"),
         Action::BatchUpdateEntry,
@@ -520,24 +520,24 @@ fn who_lacks_a_role_hears_which_and_who_gives_it() {
     assert!(text.contains("needs role admin or tenant"), "{text}");
     assert!(text.contains("mintmark grant create"), "{text}");
     // Nobody hears of roles before there are any.
-    let workload = holder("spiffe://example.org/db", standing(false, None));
+    let workload = holder("spiffe://example.org/db", rights_with(false, None));
     let refused = decide(&workload, Action::BatchUpdateEntry).unwrap_err();
     assert!(matches!(refused, AccessDenied::Forbidden { .. }));
 }
 
 #[test]
-fn an_operator_who_is_not_accepted_hears_why() {
+fn a_rejected_operator_gets_the_reason() {
     for denial in [
         OperatorDenial::Unknown,
         OperatorDenial::SignedOut,
         OperatorDenial::Suspended,
     ] {
-        let standing = CallerRights {
+        let rights_with = CallerRights {
             roles: Some(Err(denial)),
-            ..standing(false, None)
+            ..rights_with(false, None)
         };
         let id = format!("spiffe://example.org/mintmark/operator/{}", "ab".repeat(16));
-        let operator = holder(&id, standing);
+        let operator = holder(&id, rights_with);
         match decide(&operator, Action::ListEntries) {
             Err(AccessDenied::Operator { source, .. }) => assert_eq!(source, denial),
             other => panic!("{other:?}"),

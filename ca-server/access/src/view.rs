@@ -205,8 +205,8 @@ impl<'a> ScopedState<'a> {
         agent: &SpiffeId,
         now: Timestamp,
     ) -> impl Iterator<Item = NodeNameConflict> {
-        let namesakes = self.state.node_name_conflicts(agent, now).into_iter();
-        namesakes.filter(|one| {
+        let conflicts = self.state.node_name_conflicts(agent, now).into_iter();
+        conflicts.filter(|one| {
             let is_name_in_sight = self.is_unrestricted() || self.scopes.contains_id(&one.name);
             is_name_in_sight && self.shows_agent(&one.agent)
         })
@@ -223,7 +223,7 @@ impl<'a> ScopedState<'a> {
     ) -> NearMatches<'a> {
         let passes = |entry: &RegistrationEntry| self.shows(entry);
         let found = explain_spiffe_id(self.state, id, workload_selectors, passes, limit);
-        self.with_agents_in_sight(found)
+        self.with_visible_agents(found)
     }
 
     /// Returns the entries that have at most `missing_selectors_max` selectors missing from `workload_selectors`.
@@ -242,7 +242,7 @@ impl<'a> ScopedState<'a> {
             missing_selectors_max,
             limit,
         );
-        self.with_agents_in_sight(found)
+        self.with_visible_agents(found)
     }
 
     /// Returns true if this SPIFFE ID is within the caller's scopes.
@@ -293,7 +293,7 @@ impl<'a> ScopedState<'a> {
         })
     }
 
-    fn with_agents_in_sight(&self, mut found: NearMatches<'a>) -> NearMatches<'a> {
+    fn with_visible_agents(&self, mut found: NearMatches<'a>) -> NearMatches<'a> {
         if self.is_unrestricted() {
             return found;
         }

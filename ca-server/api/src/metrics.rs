@@ -595,7 +595,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_counted_is_shown() {
+    fn counters_and_gauges_are_exported() {
         let metrics = Metrics::new();
         metrics.count_issued("x509", true);
         metrics.count_issued("x509", false);

@@ -130,7 +130,7 @@ pub struct SearchIndex {
 
 #[derive(Debug)]
 struct IndexedLeaves {
-    shelf: IndexFile,
+    index_store: IndexFile,
     /// The first indexed leaf, and the number of its segment.
     first_leaf: u64,
     first_segment: u64,
@@ -167,13 +167,13 @@ impl SearchIndex {
     ) -> Result<(Self, IndexUpdater), StoreError> {
         let (opening, path) = (Arc::clone(&disk), folder.to_owned());
         let opened = disk.run(move || IndexFile::open(opening, &path)).await;
-        let (shelf, summaries, mark) = opened.map_err(|_| INTERRUPTED)?;
+        let (index_store, summaries, mark) = opened.map_err(|_| INTERRUPTED)?;
         let index = Self {
             leaves,
             disk,
             leaves_per_segment,
             shared: Arc::new(Mutex::new(IndexedLeaves {
-                shelf,
+                index_store,
                 first_leaf: mark.map_or(0, |mark| mark.first_leaf),
                 first_segment: mark.map_or(0, LastIndexedLeaf::first_segment),
                 summaries,
@@ -235,7 +235,7 @@ impl SearchIndex {
                 if left.is_empty() {
                     continue;
                 }
-                let part = index.take_part(&mut left, from_end);
+                let part = index.take_next_range(&mut left, from_end);
                 ranges.push(left);
                 let mut runs = Box::pin(index.plan(&part, &query, visible.as_deref(), &mut gaps)).await?;
                 if from_end {
@@ -404,7 +404,7 @@ impl SearchIndex {
     }
 
     async fn with(&self, number: u64, term: SearchTerm) -> Result<Vec<LeafOffset>, StoreError> {
-        let shelf = {
+        let index_store = {
             let indexed = self.indexed();
             if number < indexed.first_segment {
                 return Ok(Vec::new());
@@ -412,11 +412,11 @@ impl SearchIndex {
             if number >= indexed.open_segment_number() {
                 return Ok(indexed.open.leaves_with_term(term));
             }
-            indexed.shelf.clone()
+            indexed.index_store.clone()
         };
         let read = self
             .disk
-            .run(move || shelf.leaves_with_term(number, term))
+            .run(move || index_store.leaves_with_term(number, term))
             .await;
         read.unwrap_or(Err(INTERRUPTED))
     }
@@ -486,10 +486,10 @@ impl SearchIndex {
                 next = next.saturating_add(read.len() as u64);
                 segment.append_leaves(&read);
             }
-            let shelf = self.indexed().shelf.clone();
+            let index_store = self.indexed().index_store.clone();
             let replaced = self
                 .disk
-                .run(move || shelf.replace_segment(number, segment))
+                .run(move || index_store.replace_segment(number, segment))
                 .await;
             replaced.unwrap_or(Err(INTERRUPTED))?;
         }
@@ -647,23 +647,23 @@ impl IndexUpdater {
     }
 
     /// Reopens the index file, which is unusable after a failed write.
-    async fn reopen_failed_shelf(&self) -> Result<(), SearchError> {
-        let mut shelf = {
+    async fn reopen_failed_index(&self) -> Result<(), SearchError> {
+        let mut index_store = {
             let mut indexed = self.index.indexed();
-            if !indexed.shelf.has_failed() {
+            if !indexed.index_store.has_failed() {
                 return Ok(());
             }
-            indexed.shelf.close();
-            indexed.shelf.clone()
+            indexed.index_store.close();
+            indexed.index_store.clone()
         };
-        let opening = move || shelf.reopen().map(|()| shelf);
+        let opening = move || index_store.reopen().map(|()| index_store);
         let opened = self.index.disk.run(opening).await;
-        self.index.indexed().shelf = opened.unwrap_or(Err(INTERRUPTED))?;
+        self.index.indexed().index_store = opened.unwrap_or(Err(INTERRUPTED))?;
         Ok(())
     }
 
     async fn catch_up(&mut self) -> Result<u64, SearchError> {
-        self.reopen_failed_shelf().await?;
+        self.reopen_failed_index().await?;
         if let Some(mark) = self.last_indexed_leaf {
             self.check(mark).await?;
             self.last_indexed_leaf = None;
@@ -690,7 +690,7 @@ impl IndexUpdater {
             let read = read_when_stored(&*self.index.leaves, start, end, CHUNK_BYTES_MAX).await;
             // A read that was overtaken by a release is no longer needed, and may have failed.
             if start >= self.index.first_local() {
-                self.take_in(start, &read?).await?;
+                self.ingest(start, &read?).await?;
             }
         }
     }
@@ -724,7 +724,7 @@ impl IndexUpdater {
         self.restart_at(first_local).await
     }
 
-    async fn take_in(&self, start: u64, leaves: &[bytes::Bytes]) -> Result<(), SearchError> {
+    async fn ingest(&self, start: u64, leaves: &[bytes::Bytes]) -> Result<(), SearchError> {
         let full = {
             let mut indexed = self.index.indexed();
             let count = u32::try_from(leaves.len()).unwrap_or(u32::MAX);
@@ -737,13 +737,13 @@ impl IndexUpdater {
                 let mut segment = indexed.open.clone();
                 segment.append_leaves(leaves);
                 Some((
-                    indexed.shelf.clone(),
+                    indexed.index_store.clone(),
                     indexed.open_segment_number(),
                     segment,
                 ))
             }
         };
-        let Some((mut shelf, number, segment)) = full else {
+        let Some((mut index_store, number, segment)) = full else {
             self.index
                 .size
                 .send_replace(start.saturating_add(leaves.len() as u64));
@@ -759,13 +759,13 @@ impl IndexUpdater {
                 .unwrap_or_default(),
         };
         let put = move || {
-            shelf.write_segment(number, segment, mark)?;
-            Ok(shelf)
+            index_store.write_segment(number, segment, mark)?;
+            Ok(index_store)
         };
         let put = self.index.disk.run(put).await;
-        let shelf = put.unwrap_or(Err(INTERRUPTED))?;
+        let index_store = put.unwrap_or(Err(INTERRUPTED))?;
         let mut indexed = self.index.indexed();
-        indexed.shelf = shelf;
+        indexed.index_store = index_store;
         indexed.summaries.push(summary);
         indexed.open = OpenSegment::default();
         drop(indexed);

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use super::type_config::NodeId;
 
 /// Maximum number of problems per report.
-const TROUBLES_MAX: usize = 16;
+const PROBLEMS_MAX: usize = 16;
 /// Maximum length of a text field, in characters.
 const TEXT_MAX: usize = 400;
 /// Number of our polls that a member may answer without sending one of its own. All members poll once a second.
@@ -153,7 +153,7 @@ fn bounded(mut health: Health) -> Health {
         shown.take(TEXT_MAX).collect()
     };
     health.clock = short(&health.clock);
-    health.troubles.truncate(TROUBLES_MAX);
+    health.troubles.truncate(PROBLEMS_MAX);
     health.replication.truncate(SERVERS_MAX);
     health.unheard_members.truncate(SERVERS_MAX);
     for trouble in &mut health.troubles {
@@ -183,7 +183,7 @@ fn bounded(mut health: Health) -> Health {
         check.problem = short(&check.problem);
         check.key = short(&check.key);
     }
-    health.credentials.truncate(TROUBLES_MAX);
+    health.credentials.truncate(PROBLEMS_MAX);
     for one in &mut health.credentials {
         for text in [&mut one.kek_service, &mut one.error, &mut one.expiry] {
             *text = short(text);
@@ -192,7 +192,7 @@ fn bounded(mut health: Health) -> Health {
     if let Some(kek) = &mut health.kek {
         kek.migration_next_step = short(&kek.migration_next_step);
         kek.migration_error = short(&kek.migration_error);
-        kek.copies.truncate(TROUBLES_MAX);
+        kek.copies.truncate(PROBLEMS_MAX);
         for copy in &mut kek.copies {
             for text in [
                 &mut copy.service,
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_word_of_a_member_counts_and_is_short() {
+    fn the_latest_member_report_is_kept_and_bounded() {
         let healths = MemberHealth::default();
         let trouble = |what: &str| Trouble {
             id: "audit-sink".to_owned(),
@@ -227,7 +227,7 @@ mod tests {
         };
         healths.record_health(2, Some(reported));
         let known = healths.other_members_health().remove(&2).unwrap();
-        assert_eq!(known.troubles.len(), TROUBLES_MAX);
+        assert_eq!(known.troubles.len(), PROBLEMS_MAX);
         assert_eq!(known.troubles[0].what, "x".repeat(TEXT_MAX));
 
         healths.record_health(2, Some(Health::default()));

@@ -156,7 +156,7 @@ impl MembershipChanges {
                 }
             }
             if let MembershipChange::Remove { node } = change {
-                self.can_do_without(node, &status).await?;
+                self.can_remove_safely(node, &status).await?;
             }
             self.write(step).await
         };
@@ -176,7 +176,7 @@ impl MembershipChanges {
 
     /// Checks that the cluster can operate without this member. A majority of the remaining voters must be reachable
     /// and caught up, since every commit waits for them, and one of them must hold the audit leaves.
-    async fn can_do_without(
+    async fn can_remove_safely(
         &self,
         node: NodeId,
         status: &RaftStatus,

@@ -16,7 +16,7 @@ use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::state::v1::KeyRevocation;
 use mintmark_queries::entry_delta::{EntryCursor, EntryDelta, entry_delta};
 use mintmark_queries::privileged_ids::{ids_with_claims_or_subject, privileged_ids_of_agent};
-use mintmark_state::{Event, NAMESAKES_MAX, State, StatePosition};
+use mintmark_state::{Event, NAME_CONFLICTS_MAX, State, StatePosition};
 
 use super::EVENTS_PER_ROUND;
 use super::shared_update::SharedUpdate;
@@ -31,7 +31,7 @@ pub struct AgentSyncState {
     foreign_bundles: BTreeMap<TrustDomain, Option<Arc<Bundle>>>,
     node: Option<wire::Node>,
     privileged_ids: Option<wire::PrivilegedIds>,
-    namesake_expiry: Option<Timestamp>,
+    name_conflict_expiry: Option<Timestamp>,
     /// The state position of the last update that was sent, or `None` if the next one must be sent in any case.
     position: Option<StatePosition>,
     entries_visited: usize,
@@ -80,7 +80,7 @@ impl AgentUpdate {
         self.delta.entries.len() + self.delta.removed.len() / 8
     }
 
-    fn has_news(&self) -> bool {
+    fn has_changes(&self) -> bool {
         !self.delta.entries.is_empty()
             || !self.delta.removed.is_empty()
             || self.own_bundle.is_some()
@@ -197,7 +197,7 @@ impl AgentSyncState {
         // An agent can resume only from a position whose later events are still retained in the state.
         let events = self.position.and_then(|at| state.events_after(at).ok());
         let needs_position = events.is_none_or(|events| events.len() >= EVENTS_PER_ROUND / 2);
-        (news.has_news() || has_new_taints || needs_position).then(|| {
+        (news.has_changes() || has_new_taints || needs_position).then(|| {
             self.position = Some(state.position());
             news
         })
@@ -232,8 +232,8 @@ impl AgentSyncState {
     /// Returns the earliest SVID expiry among the reported agents that share this agent's node name. The conflict with
     /// that agent ends then, unless it renews its SVID.
     #[must_use]
-    pub fn namesake_expiry(&self) -> Option<Timestamp> {
-        self.namesake_expiry
+    pub fn name_conflict_expiry(&self) -> Option<Timestamp> {
+        self.name_conflict_expiry
     }
 
     /// How many entries were examined since the last call.
@@ -313,9 +313,9 @@ impl AgentSyncState {
         let expiries = namesakes
             .iter()
             .filter_map(|id| state.agent_svid_expiry(id, now));
-        self.namesake_expiry = expiries.min();
+        self.name_conflict_expiry = expiries.min();
         let names = state.node_names_of_agent(agent);
-        let namesakes = namesakes.into_iter().take(NAMESAKES_MAX);
+        let namesakes = namesakes.into_iter().take(NAME_CONFLICTS_MAX);
         let node = Some(wire::Node {
             names: names.map(ToString::to_string).collect(),
             namesakes: namesakes.map(ToString::to_string).collect(),

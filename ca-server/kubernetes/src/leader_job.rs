@@ -20,7 +20,7 @@ pub async fn run_while_leading(
         let replaced = async { status.wait_for(|status| !leads(status)).await.is_ok() };
         tokio::select! {
             () = token.cancelled() => return,
-            goes_on = replaced => if !goes_on { return },
+            should_continue = replaced => if !should_continue { return },
             () = work() => {}
         }
     }

@@ -87,7 +87,7 @@ impl PodCertificateError {
     }
 
     /// Returns true if the error is likely to be transient.
-    fn may_pass(&self) -> bool {
+    fn is_transient(&self) -> bool {
         match self {
             Self::PodGone | Self::Api(_) => true,
             Self::Issue(error) => !matches!(

@@ -209,7 +209,7 @@ fn add_agents_under<'a>(
         affected.add(graph.agents_with(selectors), urgency);
     }
     for (name, entry) in touched.names {
-        if state.is_among_first_namesakes(name, entry, now) {
+        if state.is_among_reported_conflicts(name, entry, now) {
             affected.add(state.agents_named(name), Urgency::Change);
         }
     }

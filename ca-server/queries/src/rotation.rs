@@ -143,7 +143,7 @@ impl RotationStep {
     }
 }
 
-fn is_on_its_way(authority: &Authority) -> bool {
+fn awaits_activation(authority: &Authority) -> bool {
     matches!(
         authority.state(),
         AuthorityState::Prepared | AuthorityState::Published
@@ -154,7 +154,7 @@ fn is_on_its_way(authority: &Authority) -> bool {
 #[must_use]
 pub fn pending_x509_authority(state: &State) -> Option<&Authority> {
     let mut all = state.authorities(AuthorityKind::X509);
-    all.find(|one| is_on_its_way(one) && !one.tainted)
+    all.find(|one| awaits_activation(one) && !one.tainted)
 }
 
 /// Returns the newest X.509 authority: the pending authority if there is one, otherwise the active authority, otherwise
@@ -173,7 +173,7 @@ pub fn authorities_needing_key_proof(state: &State, node_id: u64) -> Vec<Authori
     let own = state.server(node_id);
     let mine = own.is_some_and(|server| server.issuing || server.leaving);
     let due = |authority: &&Authority| {
-        let counts = is_on_its_way(authority) || authority.state() == AuthorityState::Active;
+        let counts = awaits_activation(authority) || authority.state() == AuthorityState::Active;
         counts && !authority.tainted && !authority.proven_by.contains(&node_id)
     };
     if mine {
@@ -227,9 +227,9 @@ fn plan_kind(
         // A restored successor may be the only authority that partners still trust, so it is activated before being
         // replaced.
         let is_needed_by_partners =
-            is_on_its_way(authority) && state.was_fetched_before_restore(authority, now);
+            awaits_activation(authority) && state.was_fetched_before_restore(authority, now);
         // Keep an imported successor, because it required a signing ceremony and the active key is at least as exposed.
-        let is_imported = is_on_its_way(authority) && authority.offline;
+        let is_imported = awaits_activation(authority) && authority.offline;
         let is_exposed =
             state.may_authority_key_be_exposed(authority) || must_revoke(state, authority);
         let is_known = is_exposed && !is_needed_by_partners && !is_imported;
@@ -243,7 +243,7 @@ fn plan_kind(
     let mut on_its_way = None;
     for authority in state
         .authorities(kind)
-        .filter(|authority| is_on_its_way(authority))
+        .filter(|authority| awaits_activation(authority))
     {
         let useless = authority.tainted || authority.not_after_ms <= now.unix_millis();
         // Only one successor per kind can be pending, so retire this successor before preparing its replacement.

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn one_step_at_a_time_leads_to_what_the_state_says() {
+    fn membership_converges_one_step_at_a_time() {
         let add = MembershipStep::Add(2, "h2:1".into());
         let table = [
             (wanted(&[1], &[]), present(&[1], &[1]), None),
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_cannot_leave_yet_holds_up_neither_who_leaves_nor_who_comes() {
+    fn a_blocked_removal_delays_no_other_membership_change() {
         let stuck = BTreeSet::from([2]);
         let next = |wanted: &DesiredMembership| {
             next_step(wanted, &present(&[1, 2, 3], &[1, 2, 3]), &stuck)

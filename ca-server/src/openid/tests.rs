@@ -25,7 +25,7 @@ fn json(answer: &(StatusCode, String)) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn strangers_get_two_documents_and_nothing_else() {
+async fn anonymous_clients_get_only_two_documents() {
     let issuer = "https://id.example.org/prod";
     let server = Box::pin(TestServer::issuing_with(|settings| {
         settings.jwt_issuer = issuer.to_owned();

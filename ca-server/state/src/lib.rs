@@ -43,7 +43,7 @@ pub use agents::join_tokens::{
 };
 pub use agents::machines::pod_identity_prefix;
 pub use agents::node_limit::CLUSTER_NODES_MAX;
-pub use agents::node_names::{NAMESAKES_MAX, NodeNameConflict, names_its_parent};
+pub use agents::node_names::{NAME_CONFLICTS_MAX, NodeNameConflict, names_its_parent};
 pub use agents::pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
 pub use agents::unknown_agents::UnknownAgentAction;
 pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, AGENT_ID_SELECTOR, RESUME_OFFLINE_MAX};

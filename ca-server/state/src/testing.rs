@@ -488,7 +488,7 @@ impl TestCluster {
     /// Applies a command that must be refused as a whole, leaving one denial.
     pub fn refuse(&mut self, actor: Actor, body: Body, refusal: Refusal) -> CommandResult {
         let shown = format!("{body:?}");
-        let before = self.without_traces();
+        let before = self.snapshot_without_logs();
         self.check_repeated(self.command(actor.clone(), body.clone()));
         let applied = self.apply(actor, body);
         let result = applied.result.clone();
@@ -503,7 +503,7 @@ impl TestCluster {
             assert_eq!(leaf.reason, refusal_code(refusal));
         }
         assert_eq!(
-            self.without_traces(),
+            self.snapshot_without_logs(),
             before,
             "a refusal changes nothing: {shown}"
         );
@@ -533,7 +533,7 @@ impl TestCluster {
     }
 
     /// Returns the state without the audit tree and log positions.
-    fn without_traces(&self) -> mintmark_proto::mintmark::state::v1::Snapshot {
+    fn snapshot_without_logs(&self) -> mintmark_proto::mintmark::state::v1::Snapshot {
         let encoded = self.state.encode();
         let mut snapshot =
             mintmark_proto::mintmark::state::v1::Snapshot::decode(&*encoded).unwrap();

@@ -20,7 +20,7 @@ use mintmark_queries::affected_agents::{Urgency, affected_agents, agents_with_ch
 use mintmark_queries::privileged_ids::{PrivilegedIds, may_outdate_privileged_ids, privileged_ids};
 use mintmark_runtime::testing::sample_or_exhaustive;
 use mintmark_state::testing::*;
-use mintmark_state::{ENTRY_BATCH_MAX, EVENTS_MAX, NAMESAKES_MAX, State, StatePosition};
+use mintmark_state::{ENTRY_BATCH_MAX, EVENTS_MAX, NAME_CONFLICTS_MAX, State, StatePosition};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -75,7 +75,7 @@ impl Cache {
                 .node_names_of_agent(agent)
                 .map(ToString::to_string)
                 .collect(),
-            namesakes: namesakes.into_iter().take(NAMESAKES_MAX).collect(),
+            namesakes: namesakes.into_iter().take(NAME_CONFLICTS_MAX).collect(),
             replaced: false,
         };
         cache
@@ -232,7 +232,7 @@ impl Fleet {
             let deadline = agent
                 .stream
                 .as_ref()
-                .and_then(AgentSyncState::namesake_expiry);
+                .and_then(AgentSyncState::name_conflict_expiry);
             agent.is_woken |= affected
                 .as_ref()
                 .is_none_or(|all| all.agents.contains_key(&id))
@@ -469,7 +469,7 @@ proptest! {
     #![proptest_config(seeded(sample_or_exhaustive(20, 100)))]
 
     #[test]
-    fn the_same_holds_with_more_namesakes_than_are_reported(steps in prop::collection::vec(step(14), 0..60)) {
+    fn caches_match_the_state_with_more_name_conflicts_than_are_reported(steps in prop::collection::vec(step(14), 0..60)) {
         let mut fleet = Fleet::new(14, |number| NODE_SELECTORS[number % 4]);
         (0..14).for_each(|agent| fleet.name(agent, "/id0"));
         run_all(fleet, &steps);
@@ -549,7 +549,7 @@ fn a_departed_node_shares_no_entries_until_it_returns() {
 }
 
 #[test]
-fn one_more_namesake_costs_the_same_however_many_there_are() {
+fn another_node_name_conflict_has_constant_cost() {
     let costs = [20, 200].map(|size| {
         let mut fleet = Fleet::new(size, |_| &["rack:1"]);
         (0..size).for_each(|agent| fleet.name(agent, "/node"));
@@ -563,7 +563,10 @@ fn one_more_namesake_costs_the_same_however_many_there_are() {
         let entry = state.entry(&"w0".parse().unwrap()).unwrap();
         assert!(state.is_authorized(&test_spiffe_id(&agent_path(size)), entry, now));
         assert!(!state.is_authorized(&test_spiffe_id("/spire/agent/test/a"), entry, now));
-        assert_eq!(fleet.agents[size].cache.node.namesakes.len(), NAMESAKES_MAX);
+        assert_eq!(
+            fleet.agents[size].cache.node.namesakes.len(),
+            NAME_CONFLICTS_MAX
+        );
         cost
     });
     assert_eq!(costs[0], costs[1]);

@@ -328,7 +328,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: sample_or_exhaustive(150, 1_000), ..ProptestConfig::default() })]
 
     #[test]
-    fn resuming_leads_to_what_a_first_connection_leads_to(before in steps(), after in steps()) {
+    fn a_resumed_stream_converges_to_the_state_of_a_full_sync(before in steps(), after in steps()) {
         let mut cluster = TestCluster::with_authorities();
         cluster.join(B, &["node:b"]);
         for step in &before {

@@ -97,7 +97,7 @@ fn envoy_serves_and_rotates(pq: &str) {
     assert_eq!(envoy.stat("listener_manager.total_listeners_draining"), 0);
 
     refuses_others_of_the_trust_domain(&dev, &address);
-    refuses_whoever_shows_nothing(&address);
+    assert_requires_client_certificate(&address);
 }
 
 fn refuses_others_of_the_trust_domain(dev: &DevCluster, address: &str) {
@@ -119,7 +119,7 @@ fn refuses_others_of_the_trust_domain(dev: &DevCluster, address: &str) {
 
 /// In TLS 1.3 the client has finished before the server looks for its certificate: only an answer to a
 /// request, or the alert instead of one, tells.
-fn refuses_whoever_shows_nothing(address: &str) {
+fn assert_requires_client_certificate(address: &str) {
     let mut client = Command::new("timeout")
         .args(["10", "openssl", "s_client", "-connect", address, "-ign_eof"])
         .stdin(Stdio::piped())

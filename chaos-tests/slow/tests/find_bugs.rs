@@ -46,7 +46,7 @@ struct Found {
 
 /// Mirrors one source directory to another. Unchanged files are not touched, so that they are not
 /// rebuilt.
-fn bring(from: &Path, to: &Path) {
+fn copy_if_changed(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(to).unwrap() {
         let old = entry.unwrap().path();
@@ -64,7 +64,7 @@ fn bring(from: &Path, to: &Path) {
             continue;
         }
         if source.is_dir() {
-            bring(&source, &target);
+            copy_if_changed(&source, &target);
         } else if std::fs::read(&target).ok() != Some(std::fs::read(&source).unwrap()) {
             std::fs::copy(&source, &target).unwrap();
         }
@@ -81,9 +81,9 @@ fn build() -> (PathBuf, [PathBuf; 2]) {
     let folder = binary::build_directory().join("bugs");
     let (fresh, tree) = (folder.join("fresh"), folder.join("tree"));
     let _ = std::fs::remove_dir_all(&fresh);
-    bring(binary::workspace_root(), &fresh);
+    copy_if_changed(binary::workspace_root(), &fresh);
     patch(&fresh, Work::Apply).unwrap();
-    bring(&fresh, &tree);
+    copy_if_changed(&fresh, &tree);
     binary::build_simulator_and_tests(&tree, &folder.join("target"))
 }
 

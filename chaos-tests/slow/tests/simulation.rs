@@ -45,7 +45,7 @@ fn one_seed_is_one_history() {
 }
 
 #[test]
-fn the_power_of_a_machine_goes_in_the_middle_of_what_it_does_and_every_property_holds() {
+fn every_property_holds_after_a_power_cut_during_an_operation() {
     simulate(&["--power-cuts", "4"]);
 }
 

@@ -319,7 +319,7 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
             serde_json::to_string(&report).expect("a report is JSON")
         );
     } else {
-        println!("{}", in_words(case, &report));
+        println!("{}", format_report(case, &report));
     }
     ExitCode::from(u8::from(report.violation.is_some()))
 }
@@ -347,7 +347,7 @@ fn named(counts: &BTreeMap<&'static str, u64>) -> BTreeMap<String, u64> {
         .collect()
 }
 
-fn in_words(case: &Case, report: &Report) -> String {
+fn format_report(case: &Case, report: &Report) -> String {
     let Report {
         virtual_seconds,
         svids,
@@ -502,7 +502,7 @@ fn note(tally: &Mutex<Tally>, case: &Case, result: Result<Report, String>) {
             tally.leaves += report.leaves;
             tally.virtual_seconds += report.virtual_seconds;
             if report.violation.is_some() {
-                eprintln!("{}", in_words(case, &report));
+                eprintln!("{}", format_report(case, &report));
                 tally.bad.push(case.to_string());
             } else {
                 tally.good += 1;

@@ -106,7 +106,7 @@ fn call<'a>(
         ),
         (OperatorOrder::ReadAuthorities, OperatorAnswer::Authorities(all)) => (
             AuthorityOp::Read,
-            AuthorityOutcome::Stand(stand(all, numbers)),
+            AuthorityOutcome::Stand(authorities_state(all, numbers)),
         ),
         _ => return None,
     };
@@ -136,7 +136,7 @@ fn withdrawn(answer: &OperatorAnswer) -> Option<AuthorityOutcome> {
     }
 }
 
-fn stand<'a>(all: &'a [Record], numbers: &mut Numbers<'a>) -> AuthoritiesState {
+fn authorities_state<'a>(all: &'a [Record], numbers: &mut Numbers<'a>) -> AuthoritiesState {
     let known = all.iter().filter_map(|one| {
         let phase = match one.state() {
             AuthorityState::Prepared => AuthorityPhase::Prepared,

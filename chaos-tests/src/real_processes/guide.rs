@@ -208,7 +208,7 @@ impl GuideFollower {
             self.runs(&std::mem::take(&mut plain));
             match mark.strip_prefix("prints ") {
                 Some(expected) => self.prints(command, expected),
-                None => self.goes_on(command),
+                None => self.start_background_command(command),
             }
         }
         self.runs(&plain);
@@ -237,7 +237,7 @@ impl GuideFollower {
     }
 
     /// A command in a terminal of its own. One that watches has begun when it prints something.
-    fn goes_on(&mut self, command: &str) {
+    fn start_background_command(&mut self, command: &str) {
         let screen = self
             .folder()
             .join(format!("terminal-{}", self.terminals.len()));

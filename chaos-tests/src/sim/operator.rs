@@ -159,7 +159,7 @@ pub async fn take_orders(world: SharedWorld, machine: String, socket: PathBuf) {
             .await;
         let asked_at = world.time.elapsed();
         let ticket = world.lock().oracle.asked(asked_at, &machine, &order);
-        let done = obey(&world, &admin, &machine, &order);
+        let done = execute_order(&world, &admin, &machine, &order);
         let answer = match tokio::time::timeout(ANSWER_WAIT_MAX, done).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(status)) => answer_from_error(&status),
@@ -243,7 +243,7 @@ pub fn is_compromised(node_id: u64) -> bool {
     node_id.is_multiple_of(2)
 }
 
-async fn obey(
+async fn execute_order(
     world: &SharedWorld,
     admin: &Channel,
     machine: &str,

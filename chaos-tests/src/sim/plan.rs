@@ -387,7 +387,7 @@ impl SimulationPlan {
             SmallRng::seed_from_u64(seed),
         );
         let mut faults = faults(&shape, &mut draws);
-        let mut actions = deeds(
+        let mut actions = planned_actions(
             &RunParameters {
                 workloads: 1,
                 ..shape.clone()
@@ -432,22 +432,22 @@ impl SimulationPlan {
         post_quantum::extend_shape(&mut shape);
         service::extend_shape(&mut shape);
         let mut faults = faults(&shape, &mut draws);
-        let mut deeds = deeds(&shape, &mut draws);
-        repetitions(&shape, &mut deeds);
-        withdrawals(&shape, &mut deeds);
-        departure(&shape, &faults, &mut deeds);
-        latecomers(&shape, &deeds, &mut faults);
-        deeds.extend(roles::role_actions(&shape));
-        deeds.sort_by_key(|(at, _, _)| *at);
+        let mut planned_actions = planned_actions(&shape, &mut draws);
+        repetitions(&shape, &mut planned_actions);
+        withdrawals(&shape, &mut planned_actions);
+        departure(&shape, &faults, &mut planned_actions);
+        latecomers(&shape, &planned_actions, &mut faults);
+        planned_actions.extend(roles::role_actions(&shape));
+        planned_actions.sort_by_key(|(at, _, _)| *at);
         power_cuts(&shape, &mut faults);
         key_service_faults(&shape, &mut faults);
         archive::extend_chaos(&shape, &mut faults);
-        service::extend_chaos(&shape, &mut faults, &mut deeds);
-        post_quantum::extend_chaos(&shape, &mut faults, &mut deeds);
+        service::extend_chaos(&shape, &mut faults, &mut planned_actions);
+        post_quantum::extend_chaos(&shape, &mut faults, &mut planned_actions);
         Self {
             shape,
             faults,
-            operator_actions: deeds,
+            operator_actions: planned_actions,
             power_cut: None,
         }
     }
@@ -599,14 +599,17 @@ fn lasts(shape: &RunParameters, fault: &PlannedFaultKind, draws: &mut SmallRng) 
 /// Between two deeds.
 const DEED_GAP_MS: std::ops::Range<u64> = 200..3_000;
 
-fn deeds(shape: &RunParameters, draws: &mut SmallRng) -> Vec<(Duration, u32, OperatorAction)> {
-    let mut deeds = Vec::new();
+fn planned_actions(
+    shape: &RunParameters,
+    draws: &mut SmallRng,
+) -> Vec<(Duration, u32, OperatorAction)> {
+    let mut planned_actions = Vec::new();
     let mut at = Duration::ZERO;
     let mut may_ban = true;
     let mut may_grow = shape.spares > 0;
     while at < shape.chaos {
         let server = draws.gen_range(1..=shape.servers);
-        let deed = match draws.gen_range(0..100) {
+        let action = match draws.gen_range(0..100) {
             0..=34 => OperatorAction::CreateEntry {
                 agent: draws.gen_range(1..=shape.agents),
                 user: draws.gen_range(0..shape.workloads),
@@ -634,10 +637,10 @@ fn deeds(shape: &RunParameters, draws: &mut SmallRng) -> Vec<(Duration, u32, Ope
             }
             _ => OperatorAction::ReadEntry,
         };
-        deeds.push((at, server, deed));
+        planned_actions.push((at, server, action));
         at += Duration::from_millis(draws.gen_range(DEED_GAP_MS));
     }
-    deeds
+    planned_actions
 }
 
 /// Separate random streams, so that features added later do not change a seed's other draws.
@@ -663,35 +666,35 @@ fn races(seed: u64) -> u32 {
 }
 
 /// Plans duplicate requests: several agents use one token, or one operator creates an entry twice.
-fn repetitions(shape: &RunParameters, deeds: &mut Vec<(Duration, u32, OperatorAction)>) {
+fn repetitions(shape: &RunParameters, planned_actions: &mut Vec<(Duration, u32, OperatorAction)>) {
     let mut draws = SmallRng::seed_from_u64(shape.seed ^ REPETITION_STREAM << 48);
     let chaos = u64::try_from(shape.chaos.as_millis()).unwrap_or(u64::MAX);
     let moment = |draws: &mut SmallRng| Duration::from_millis(draws.gen_range(0..chaos));
     let server = |draws: &mut SmallRng| draws.gen_range(1..=shape.servers);
     if shape.racers > 0 {
-        deeds.push((moment(&mut draws), server(&mut draws), OperatorAction::Race));
+        planned_actions.push((moment(&mut draws), server(&mut draws), OperatorAction::Race));
     }
     let keyed = if draws.gen_ratio(1, 4) { 3 } else { 0 };
     for request in 0..keyed {
-        let deed = OperatorAction::CreateKeyed {
+        let action = OperatorAction::CreateKeyed {
             request,
             agent: draws.gen_range(1..=shape.agents),
             user: draws.gen_range(0..shape.workloads),
         };
         let first = moment(&mut draws);
         let again = first + Duration::from_millis(draws.gen_range(0..REPEATED_WITHIN_MS));
-        deeds.push((first, server(&mut draws), deed.clone()));
-        deeds.push((again, server(&mut draws), deed));
+        planned_actions.push((first, server(&mut draws), action.clone()));
+        planned_actions.push((again, server(&mut draws), action));
     }
     // The sort is stable, so simultaneous actions keep the order in which they were drawn.
-    deeds.sort_by_key(|(at, _, _)| *at);
+    planned_actions.sort_by_key(|(at, _, _)| *at);
 }
 
 /// An operator who revokes an authority retries until it is out of the bundle.
 const REVOCATIONS: u32 = 4;
 
 /// Authorities that are tainted and revoked: in every third run one, now and then a second.
-fn withdrawals(shape: &RunParameters, deeds: &mut Vec<(Duration, u32, OperatorAction)>) {
+fn withdrawals(shape: &RunParameters, planned_actions: &mut Vec<(Duration, u32, OperatorAction)>) {
     let mut draws = SmallRng::seed_from_u64(shape.seed ^ WITHDRAWAL_STREAM << 48);
     let chaos = u64::try_from(shape.chaos.as_millis()).unwrap_or(u64::MAX);
     let times = match draws.gen_range(0..12) {
@@ -703,23 +706,23 @@ fn withdrawals(shape: &RunParameters, deeds: &mut Vec<(Duration, u32, OperatorAc
         let server = |draws: &mut SmallRng| draws.gen_range(1..=shape.servers);
         let mut at = Duration::from_millis(draws.gen_range(0..chaos));
         let old = draws.gen_ratio(1, 3);
-        deeds.push((at, server(&mut draws), OperatorAction::Taint { old }));
+        planned_actions.push((at, server(&mut draws), OperatorAction::Taint { old }));
         // The first comes so soon that the authority may be the one that signs yet.
         let mut wait = 5..500;
         for _ in 0..REVOCATIONS {
             at += Duration::from_millis(draws.gen_range(wait));
             wait = 500..4_000;
-            deeds.push((at, server(&mut draws), OperatorAction::Revoke));
+            planned_actions.push((at, server(&mut draws), OperatorAction::Revoke));
         }
     }
-    deeds.sort_by_key(|(at, _, _)| *at);
+    planned_actions.sort_by_key(|(at, _, _)| *at);
 }
 
 /// A server that is taken out, in every fifth run. Of three servers, of which one rots, none can be spared.
 fn departure(
     shape: &RunParameters,
     faults: &[PlannedFault],
-    deeds: &mut Vec<(Duration, u32, OperatorAction)>,
+    planned_actions: &mut Vec<(Duration, u32, OperatorAction)>,
 ) {
     let mut draws = SmallRng::seed_from_u64(shape.seed ^ DEPARTURE_STREAM << 48);
     let rots = faults
@@ -732,20 +735,20 @@ fn departure(
     let at = Duration::from_millis(draws.gen_range(0..chaos));
     let asked = draws.gen_range(1..=shape.servers);
     let server = draws.gen_range(1..=shape.servers);
-    deeds.push((at, asked, OperatorAction::Shrink { server }));
-    deeds.sort_by_key(|(at, _, _)| *at);
+    planned_actions.push((at, asked, OperatorAction::Shrink { server }));
+    planned_actions.sort_by_key(|(at, _, _)| *at);
 }
 
 /// Crashes of who comes late, about when it comes: of every second server that joins, and of one agent in every
 /// second race.
 fn latecomers(
     shape: &RunParameters,
-    deeds: &[(Duration, u32, OperatorAction)],
+    planned_actions: &[(Duration, u32, OperatorAction)],
     faults: &mut Vec<PlannedFault>,
 ) {
     let mut draws = SmallRng::seed_from_u64(shape.seed ^ LATECOMER_STREAM << 48);
-    for (at, _, deed) in deeds {
-        let who = match deed {
+    for (at, _, action) in planned_actions {
+        let who = match action {
             OperatorAction::Grow => FaultTarget::Server(shape.servers + 1),
             OperatorAction::Race => FaultTarget::Racer(draws.gen_range(1..=shape.racers)),
             _ => continue,

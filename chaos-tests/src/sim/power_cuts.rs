@@ -64,7 +64,7 @@ pub fn power_cut_script() -> SimulationPlan {
         || OperatorAction::CreateEntry { agent: 1, user: 0 },
         OperatorAction::UpdateEntry { ttl_seconds: 6 },
     );
-    let deeds = [
+    let planned_actions = [
         (0, 1, OperatorAction::Rotate),
         (300, 2, entry()),
         (600, 3, entry()),
@@ -113,9 +113,9 @@ pub fn power_cut_script() -> SimulationPlan {
             healing: Duration::from_secs(60),
         },
         faults: [restart].into(),
-        operator_actions: deeds
+        operator_actions: planned_actions
             .into_iter()
-            .map(|(millis, server, deed)| (at(millis), server, deed))
+            .map(|(millis, server, action)| (at(millis), server, action))
             .collect(),
         power_cut: None,
     }
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_chosen_lies_at_equal_distances() {
+    fn samples_are_evenly_spaced() {
         let all: Vec<usize> = (0..100).collect();
         assert_eq!(spread(&all, 4).collect::<Vec<_>>(), [&12, &37, &62, &87]);
         assert_eq!(spread(&all, 100).count(), 100);

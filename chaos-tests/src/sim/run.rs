@@ -67,12 +67,12 @@ const SETUP_LIMIT: Duration = Duration::from_secs(120);
 /// How long the simulation continues after healing. This is longer than a server distrusts a clock
 /// that was wrong, during which it rejects operator requests, and nearly as long as it takes to
 /// detect a dead connection.
-const AFTERGLOW: Duration = Duration::from_secs(5);
+const FAULT_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// The delay before a process that exited is restarted.
 pub const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// How often a server with a rotten disk is started again before its operator gives it up.
-const ROTTEN_TRIES: u32 = 3;
+const CORRUPT_DISK_RESTARTS_MAX: u32 = 3;
 
 /// The result of a run.
 #[derive(Debug)]
@@ -450,7 +450,7 @@ impl<'p> Simulation<'p> {
     fn restart_ended(&mut self, at: Duration) -> Result<(), InvariantViolation> {
         let ended = std::mem::take(&mut self.world.lock().ended);
         for (name, reason) in ended {
-            let seen = without_chance(&reason, self.faults.has_lost_disk(&name));
+            let seen = deterministic_reason(&reason, self.faults.has_lost_disk(&name));
             self.world.trace_event(&name, &seen);
             // An agent may have lost its key with its disk.
             if let Some(refused) = refused_token(&reason)
@@ -467,7 +467,8 @@ impl<'p> Simulation<'p> {
                 || name.starts_with("server-")
                     && !(self.is_set_up && self.node_ids.contains_key(&name));
             let is_joining = is_new && reason.starts_with("did not start");
-            let is_lost = self.faults.has_lost_disk(&name) && self.endings(&name) > ROTTEN_TRIES;
+            let is_lost =
+                self.faults.has_lost_disk(&name) && self.endings(&name) > CORRUPT_DISK_RESTARTS_MAX;
             let is_over = is_banned || name.starts_with(RACER_PREFIX);
             // No disk excuses another state than the others'.
             let differs = reason.contains("MM-1012") && !self.faults.has_lost_disk(&name);
@@ -628,7 +629,7 @@ impl<'p> Simulation<'p> {
         let began = self.sim.elapsed();
         self.situations.begin(&self.views);
         let mut faults = plan.faults.iter().peekable();
-        let mut deeds = plan.operator_actions.iter().peekable();
+        let mut planned_actions = plan.operator_actions.iter().peekable();
         while self.sim.elapsed() < began + self.plan.shape.chaos {
             self.step()?;
             self.situations.update(&self.views);
@@ -643,8 +644,10 @@ impl<'p> Simulation<'p> {
                     &self.views,
                 );
             }
-            while let Some((_, server, deed)) = deeds.next_if(|deed| deed.0 <= since) {
-                self.deed(*server, deed);
+            while let Some((_, server, operator_action)) =
+                planned_actions.next_if(|operator_action| operator_action.0 <= since)
+            {
+                self.operator_action(*server, operator_action);
             }
             let now = self.sim.elapsed();
             self.faults.end_due(now, &mut self.sim, &self.world);
@@ -653,7 +656,7 @@ impl<'p> Simulation<'p> {
         Ok(())
     }
 
-    fn deed(&mut self, server: u32, action: &OperatorAction) {
+    fn operator_action(&mut self, server: u32, action: &OperatorAction) {
         let at = format!("server-{server}");
         let order = match action {
             OperatorAction::CreateEntry { agent, user } => {
@@ -771,7 +774,7 @@ impl<'p> Simulation<'p> {
         }
         self.until("everything heals", self.plan.shape.healing, Self::heals)?;
         self.wait_for_key_services()?;
-        self.run_for(AFTERGLOW)?;
+        self.run_for(FAULT_SETTLE_TIME)?;
         self.until(
             "everything stays healed",
             self.plan.shape.healing,
@@ -973,7 +976,7 @@ fn refused_token(reason: &str) -> Option<AttestationOutcome> {
 
 /// Strips cryptographic randomness from an exit reason. After bit rot only the error code is
 /// deterministic, because the effect of a flipped bit depends on the random bytes around it.
-fn without_chance(reason: &str, is_rotten: bool) -> String {
+fn deterministic_reason(reason: &str, is_rotten: bool) -> String {
     let length = match reason.find("MM-") {
         Some(code) if is_rotten => code + "MM-0000".len(),
         _ => 80,

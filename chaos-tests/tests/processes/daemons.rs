@@ -226,7 +226,7 @@ fn clients_come_and_go(dev: &DevCluster) {
 }
 
 #[test]
-fn clients_that_went_leave_nothing_open() {
+fn disconnected_clients_leave_nothing_open() {
     const SLACK: usize = 10;
     let dev = DevCluster::start(&[]);
     let endpoints = dev.endpoints();

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_two_machines_have_is_told_once_with_both() {
+    fn a_node_name_conflict_is_reported_once_with_both_agents() {
         let sight = |agent: &str, other: &str| AgentSight {
             agent_id: agent.to_owned(),
             host: format!("{agent}-host"),

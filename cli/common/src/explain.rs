@@ -99,7 +99,7 @@ pub fn explain<'a>(
         }
         explanation.verdict = explanation.verdict() + explanation.caveat();
         if let ExplainSubject::Identity(id) = subject {
-            Box::pin(explanation.add_doubt(id, context)).await;
+            Box::pin(explanation.add_no_match_reasons(id, context)).await;
         }
         Ok(explanation)
     })
@@ -167,14 +167,14 @@ async fn ask_server(
 
 impl Explanation {
     /// Adds likely mistakes to the verdict: a similar registered ID, or selectors that no local process can match.
-    async fn add_doubt(&mut self, id: &SpiffeId, context: &ClientContext) {
+    async fn add_no_match_reasons(&mut self, id: &SpiffeId, context: &ClientContext) {
         let given = self.matches.iter().find(|found| found.withheld.is_none());
         let selectors = given.map_or(&[][..], |found| &found.selectors);
-        let doubts = selectors
+        let reasons = selectors
             .iter()
             .filter_map(|selector| no_local_match_reason(selector, &*context.host.disk));
-        if let Some(doubts) = join_reasons(doubts) {
-            self.verdict.push_str(&format!(", but {doubts}"));
+        if let Some(reasons) = join_reasons(reasons) {
+            self.verdict.push_str(&format!(", but {reasons}"));
         }
         let is_unknown = self.matches.is_empty() && self.registered.is_empty();
         if is_unknown

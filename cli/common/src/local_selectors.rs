@@ -24,7 +24,7 @@ pub fn join_reasons(reasons: impl Iterator<Item = String>) -> Option<String> {
 pub fn no_local_match_reason(selector: &str, disk: &dyn Disk) -> Option<String> {
     let (name, value) = selector.strip_prefix("unix:")?.split_once(':')?;
     match name {
-        "path" => doubt_about_path(value, disk),
+        "path" => path_mismatch_reason(value, disk),
         "user" => match accounts::user_by_name(value) {
             Ok(None) => Some(absent_name("user", "uid", value)),
             _ => None,
@@ -46,7 +46,7 @@ fn absent_name(kind: &str, by_number: &str, name: &str) -> String {
 
 /// Checks a path selector. The kernel reports the resolved path of the executable, never the path of a symlink or an
 /// interpreted script.
-fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
+fn path_mismatch_reason(text: &str, disk: &dyn Disk) -> Option<String> {
     let path = Path::new(text);
     let real = match path.canonicalize() {
         Ok(real) => real,
@@ -104,10 +104,10 @@ mod tests {
     #[test]
     fn all_reasons_are_told() {
         let joined = |selectors: &[&str]| {
-            let doubts = selectors
+            let mismatch_reasons = selectors
                 .iter()
                 .filter_map(|one| no_local_match_reason(one, &OsDisk));
-            join_reasons(doubts)
+            join_reasons(mismatch_reasons)
         };
         assert_eq!(joined(&["unix:user:root"]), None);
         assert_eq!(
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_process_here_has_is_doubted_and_nothing_else_is() {
+    fn only_selectors_that_no_local_process_can_match_get_a_warning() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().canonicalize().unwrap();
         let path = |name: &str| root.join(name).display().to_string();

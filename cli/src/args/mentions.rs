@@ -344,7 +344,7 @@ fn a_command_is_found_wherever_it_stands() {
 }
 
 #[test]
-fn what_does_not_exist_is_told_from_what_is_only_named() {
+fn invalid_commands_are_distinguished_from_partial_mentions() {
     let fault = |command: &str, complete| {
         let [mention] = &mentions("", command)[..] else {
             panic!("{command}");

@@ -110,7 +110,7 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             };
             let call = async |asked| client.create_key(asked).await;
             let made = send_with_approval(context, "create a key", asked, call).await?;
-            hand_out(made, secret_args.write, context)
+            output_key(made, secret_args.write, context)
         }
         KeyCommand::List => context
             .output
@@ -132,7 +132,7 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             let call = async |asked| client.rotate_key(asked).await;
             let made = send_with_approval(context, "rotate the key", asked, call).await;
             let made = made.map_err(|failure| suggest_list(failure, &id))?;
-            hand_out(made, secret_args.write, context)
+            output_key(made, secret_args.write, context)
         }
         KeyCommand::Revoke { id } => {
             let id = resolve(&mut client, id).await?;
@@ -167,7 +167,7 @@ fn suggest_list(failure: Failure, id: &str) -> Failure {
     }
 }
 
-fn hand_out(
+fn output_key(
     made: wire::CreateKeyResponse,
     write: Option<PathBuf>,
     context: &Context,

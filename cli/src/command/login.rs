@@ -257,7 +257,7 @@ impl OidcClient<'_> {
         let port = self.port.unwrap_or(usual_port);
         let callback = BrowserCallback::listen(port, state.clone(), host).await?;
         let redirect = callback.redirect_uri();
-        let mut url = question(start, scopes, key, &redirect, &state, &verifier);
+        let mut url = authorization_url(start, scopes, key, &redirect, &state, &verifier);
         if let Some(prompt) = self.prompt {
             // `max_age` makes the provider report when it authenticated the user.
             url.push_str(&format!("&prompt={prompt}&max_age=0"));
@@ -294,7 +294,7 @@ impl OidcClient<'_> {
 }
 
 /// Builds the authorization URL.
-fn question(
+fn authorization_url(
     start: &wire::GetNonceResponse,
     scopes: &[String],
     key: &SessionKey,

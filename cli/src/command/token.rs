@@ -127,7 +127,7 @@ async fn invitation(channel: Channel) -> Option<Invitation> {
 }
 
 /// Writes or prints an agent's token, and prints the rest of its join configuration.
-fn hand_out(
+fn output_token(
     made: JoinToken,
     write: Option<PathBuf>,
     invitation: Option<Invitation>,
@@ -217,7 +217,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
             let mut client = AgentClient::new(channel.clone());
             let call = async |asked| client.create_join_token(asked).await;
             let made = send_with_approval(context, "create a token", asked, call).await?;
-            hand_out(made, write, invitation(channel).await, context)
+            output_token(made, write, invitation(channel).await, context)
         }
         TokenCommand::Server { ttl, non_voter } => {
             let asked = cluster::CreateServerTokenRequest {

@@ -125,12 +125,12 @@ impl Supervisor {
                 } else if let Some(signal) = status.signal() {
                     return Ok(Outcome::Killed(signal));
                 } else if let Some(signal) = status.stopped_signal() {
-                    is_paused = !stop_too(signal, child, false);
+                    is_paused = !suspend_with_child(signal, child, false);
                 }
             }
             if is_suspending && is_paused {
                 (is_suspending, is_paused) = (false, false);
-                stop_too(libc::SIGSTOP, child, true);
+                suspend_with_child(libc::SIGSTOP, child, true);
             }
         }
     }
@@ -171,7 +171,7 @@ fn next_status(child: Pid) -> io::Result<Option<ExitStatus>> {
     clippy::disallowed_methods,
     reason = "the terminal is not a file of the host"
 )]
-fn stop_too(signal: c_int, child: Pid, is_suspending: bool) -> bool {
+fn suspend_with_child(signal: c_int, child: Pid, is_suspending: bool) -> bool {
     let Ok(terminal) = std::fs::File::open("/dev/tty") else {
         if signal != libc::SIGSTOP {
             raise_default(signal);

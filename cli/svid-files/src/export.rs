@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused_with_the_reason() {
+    fn invalid_export_settings_are_refused_with_the_reason() {
         let export = |more: &str| format!("[[export]]\ndir = '/a'\n{more}\n");
         for (text, says) in [
             ("[[export]]\nreload = 'nginx'".to_owned(), "no `dir`"),

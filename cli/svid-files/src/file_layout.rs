@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_ours_are_ours() {
+    fn only_svid_and_bundle_file_names_are_recognized() {
         for name in ["svid.0.pem", "svid.12.key", "federated_bundle.3.pem"] {
             assert!(is_numbered(name), "{name}");
         }

@@ -58,14 +58,14 @@ pub fn replace_file_set(
     context.make_directory(directory, location.directory_mode)?;
     // Check again: another user may have created the directory concurrently.
     let is_private = location.check(context)?;
-    if is_private && location.in_force(context)?.is_none() {
+    if is_private && location.active_set(context)?.is_none() {
         take_over(location, files, context)?;
     }
     // Clean up first, so that old sets do not accumulate if later steps fail.
     remove_old_sets(location, context)?;
-    let previous = location.in_force(context)?;
+    let previous = location.active_set(context)?;
     let folder = write(location, files, context)?;
-    put_in_force(location, &folder, context)?;
+    activate_set(location, &folder, context)?;
     let mut paths = Vec::with_capacity(files.len());
     for file in files {
         let path = directory.join(&file.name);
@@ -111,10 +111,10 @@ pub(crate) fn remove_old_sets(
     location: FileSetLocation<'_>,
     context: &Context,
 ) -> Result<(), Failure> {
-    let in_force = location.in_force(context)?;
-    let in_force = in_force.and_then(|folder| location.number(&folder));
+    let active_set = location.active_set(context)?;
+    let active_set = active_set.and_then(|folder| location.number(&folder));
     for folder in location.folders(context) {
-        if location.number(&folder) < in_force
+        if location.number(&folder) < active_set
             && let Err(failure) = remove_folder(location, &folder, context)
         {
             // This does not affect the current set.
@@ -133,8 +133,8 @@ pub(crate) fn write_receipt(
     context: &Context,
 ) -> Result<(), Failure> {
     let own = location
-        .in_force(context)?
-        .filter(|folder| folder.ends_with(&own_ending()));
+        .active_set(context)?
+        .filter(|folder| folder.ends_with(&unique_suffix()));
     own.map_or(Ok(()), |folder| {
         let path = location.directory.join(folder).join(RECEIPT_NAME);
         context.write_with_owner(None, &path, receipt, MODE_SECRET)
@@ -144,7 +144,7 @@ pub(crate) fn write_receipt(
 /// Returns the current set's receipt, unless one of its public names has been removed or replaced.
 pub(crate) fn read_receipt(location: FileSetLocation<'_>, context: &Context) -> Option<Vec<u8>> {
     let (disk, directory) = (&context.host.disk, location.directory);
-    let folder = directory.join(location.in_force(context).ok()??);
+    let folder = directory.join(location.active_set(context).ok()??);
     for name in disk.list(&folder).ok()? {
         if name != RECEIPT_NAME
             && disk.link_target(&directory.join(&name)).ok()?? != location.through(&name)
@@ -162,7 +162,7 @@ pub(crate) fn contains(
     files: &[FileSetEntry],
     context: &Context,
 ) -> bool {
-    let Ok(Some(folder)) = location.in_force(context) else {
+    let Ok(Some(folder)) = location.active_set(context) else {
         return false;
     };
     let (disk, folder) = (&context.host.disk, location.directory.join(folder));
@@ -177,8 +177,8 @@ pub(crate) fn is_maintained_by_other_process(
     location: FileSetLocation<'_>,
     context: &Context,
 ) -> Result<bool, Failure> {
-    let in_force = location.in_force(context)?;
-    Ok(in_force.is_some_and(|folder| !folder.ends_with(&own_ending())))
+    let active_set = location.active_set(context)?;
+    Ok(active_set.is_some_and(|folder| !folder.ends_with(&unique_suffix())))
 }
 
 /// Removes all files published in this directory, including private keys. Returns true if any files existed.
@@ -186,8 +186,8 @@ pub(crate) fn remove_file_set(
     location: FileSetLocation<'_>,
     context: &Context,
 ) -> Result<bool, Failure> {
-    let is_own = |folder: &String| folder.ends_with(&own_ending());
-    let in_force = location.in_force(context)?;
+    let is_own = |folder: &String| folder.ends_with(&unique_suffix());
+    let active_set = location.active_set(context)?;
     // Another process may maintain files here for a different identity.
     let is_shared = is_maintained_by_other_process(location, context)?;
     let mut found = !is_shared && remove_names(location, &[], context)?;
@@ -203,7 +203,7 @@ pub(crate) fn remove_file_set(
     if let Some(failure) = failure {
         return Err(failure);
     }
-    if in_force.is_some() && !is_shared {
+    if active_set.is_some() && !is_shared {
         context.remove(&location.directory.join(location.current_link_name))?;
     }
     Ok(found)
@@ -211,11 +211,11 @@ pub(crate) fn remove_file_set(
 
 /// Returns a directory suffix unique to this process, since other processes may write to the same location
 /// concurrently.
-fn own_ending() -> String {
+fn unique_suffix() -> String {
     format!("-{}", std::process::id())
 }
 
-fn put_in_force(
+fn activate_set(
     location: FileSetLocation<'_>,
     folder: &str,
     context: &Context,
@@ -233,7 +233,7 @@ fn put_in_force(
     {
         return Ok(());
     }
-    if !matches!(location.in_force(context), Ok(Some(in_force)) if in_force == folder) {
+    if !matches!(location.active_set(context), Ok(Some(active_set)) if active_set == folder) {
         let _ = remove_folder(location, folder, context);
     }
     Err(failure)
@@ -288,7 +288,7 @@ impl FileSetLocation<'_> {
     }
 
     /// Returns the directory name of the current set.
-    fn in_force(&self, context: &Context) -> Result<Option<String>, Failure> {
+    fn active_set(&self, context: &Context) -> Result<Option<String>, Failure> {
         let target = context.link_target(&self.directory.join(self.current_link_name))?;
         let name = target.and_then(|target| target.into_os_string().into_string().ok());
         Ok(name.filter(|name| self.number(name).is_some()))
@@ -341,7 +341,7 @@ fn take_over(
         return Ok(());
     }
     let folder = write(location, &old, context)?;
-    put_in_force(location, &folder, context)?;
+    activate_set(location, &folder, context)?;
     for file in &old {
         let path = location.directory.join(&file.name);
         context.replace_with_symlink(&path, &location.through(&file.name))?;
@@ -362,7 +362,7 @@ fn write(
         .filter_map(|name| location.number(name))
         .max();
     let next = last.unwrap_or(0).wrapping_add(1);
-    let folder = format!("{}.{next}{}", location.current_link_name, own_ending());
+    let folder = format!("{}.{next}{}", location.current_link_name, unique_suffix());
     let path = location.directory.join(&folder);
     if context.link_target(&path)?.is_some() {
         // A symlink here would redirect the files.
@@ -585,7 +585,7 @@ mod tests {
         replace_file_set(place, &files("new"), &context).unwrap();
         let key = std::fs::read_to_string(directory.join("svid.0.key"));
         assert_eq!(key.unwrap(), "new");
-        assert!(place.in_force(&context).unwrap().is_some());
+        assert!(place.active_set(&context).unwrap().is_some());
     }
 
     #[test]
@@ -652,7 +652,7 @@ mod tests {
             std::fs::create_dir(path).unwrap();
         }
         std::fs::write(other.join("svid.0.key"), "of another program").unwrap();
-        let next = format!(".current.2{}", own_ending());
+        let next = format!(".current.2{}", unique_suffix());
         for name in [".current.0-1", &next] {
             std::os::unix::fs::symlink(&other, directory.join(name)).unwrap();
         }

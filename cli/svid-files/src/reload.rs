@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_cannot_be_told_is_an_error_that_says_why() {
+    async fn a_failed_reload_reports_its_cause() {
         let context = context();
         let folder = tempfile::tempdir().unwrap();
         let directory = folder.path();

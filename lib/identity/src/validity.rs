@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_set_shrinks_to_fit() {
+    fn default_ttls_shrink_to_fit_the_ca_lifetime() {
         let short_ca = RequestedTtls {
             ca: Some(3 * MINUTE),
             ..RequestedTtls::default()
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_gets_its_wish_only_as_far_as_it_is_never_cut_short() {
+    fn a_requested_ttl_is_capped_to_avoid_truncation() {
         let policy = TtlPolicy::default();
         assert_eq!(policy.x509_svid_ttl_for(None), HOUR);
         assert_eq!(policy.x509_svid_ttl_for(Some(2 * HOUR)), 2 * HOUR);

@@ -429,7 +429,7 @@ impl ListenerContext {
             let served = serve_connection(
                 connection,
                 |connection| Pin::new(&mut **connection.get_mut()).graceful_shutdown(),
-                self.ceased(calls, &close),
+                self.wait_until_closed_or_idle(calls, &close),
                 self.lifetime(),
             );
             match served.await {
@@ -441,7 +441,7 @@ impl ListenerContext {
     }
 
     /// Completes when `close` is notified, or a connection with call tracking has been idle for too long.
-    async fn ceased(&self, calls: Option<OpenCalls>, close: &Notify) {
+    async fn wait_until_closed_or_idle(&self, calls: Option<OpenCalls>, close: &Notify) {
         let Some(calls) = calls else {
             return close.notified().await;
         };

@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_of_no_more_use_gets_a_shorter_one() {
+    async fn an_unusable_connection_gets_a_shorter_grace_period() {
         let (_trigger, watch) = drain();
         let began = tokio::time::Instant::now();
         let output = serve_connection(

@@ -41,7 +41,7 @@ impl ServiceManager {
             // Use half the period, as sd_watchdog_enabled(3) recommends.
             tasks.spawn(
                 "watchdog",
-                signs_of_life(period / 2, tasks.cancellation_token()),
+                send_watchdog_pings(period / 2, tasks.cancellation_token()),
             );
         }
         let (drain, stop) = (drain.clone(), tasks.cancellation_token());
@@ -50,7 +50,7 @@ impl ServiceManager {
                 // An idle daemon cancels its tasks immediately, but must still report that it is stopping.
                 biased;
                 () = drain.wait_for_start() => {
-                    tell(&[NotifyState::Stopping, NotifyState::Status("stopping")]).await;
+                    send_notification(&[NotifyState::Stopping, NotifyState::Status("stopping")]).await;
                 }
                 () = stop.cancelled() => {}
             }
@@ -70,14 +70,14 @@ impl ServiceManager {
         let stop = tasks.cancellation_token();
         tasks.spawn("status", async move {
             tokio::select! {
-                () = manager.tell_changes(&readiness, wait_max) => {}
+                () = manager.notify_readiness_changes(&readiness, wait_max) => {}
                 () = drain.wait_for_start() => {}
                 () = stop.cancelled() => {}
             }
         });
     }
 
-    async fn tell_changes(&self, readiness: &Readiness, wait_max: Option<Duration>) {
+    async fn notify_readiness_changes(&self, readiness: &Readiness, wait_max: Option<Duration>) {
         let mut timeout = std::pin::pin!(sleep_or_forever(wait_max));
         let mut has_timed_out = false;
         let mut pending = readiness.pending_conditions();
@@ -85,9 +85,9 @@ impl ServiceManager {
             let status = status(&pending);
             if (pending.is_empty() || has_timed_out) && self.started.set(readiness.clone()).is_ok()
             {
-                tell(&[NotifyState::Ready, NotifyState::Status(&status)]).await;
+                send_notification(&[NotifyState::Ready, NotifyState::Status(&status)]).await;
             } else {
-                tell(&[NotifyState::Status(&status)]).await;
+                send_notification(&[NotifyState::Status(&status)]).await;
             }
             tokio::select! {
                 changed = readiness.wait_for_pending_change(&pending) => pending = changed,
@@ -101,7 +101,7 @@ impl ServiceManager {
         if self.started.get().is_some()
             && let Ok(now) = NotifyState::monotonic_usec_now()
         {
-            tell(&[NotifyState::Reloading, now]).await;
+            send_notification(&[NotifyState::Reloading, now]).await;
         }
     }
 
@@ -118,7 +118,7 @@ impl ServiceManager {
                 format!("running with the old configuration: {problem}")
             }
         };
-        tell(&[NotifyState::Ready, NotifyState::Status(&status)]).await;
+        send_notification(&[NotifyState::Ready, NotifyState::Status(&status)]).await;
     }
 }
 
@@ -131,9 +131,9 @@ fn status(pending: &[&str]) -> String {
     }
 }
 
-async fn signs_of_life(period: Duration, stop: CancellationToken) {
+async fn send_watchdog_pings(period: Duration, stop: CancellationToken) {
     loop {
-        tell(&[NotifyState::Watchdog]).await;
+        send_notification(&[NotifyState::Watchdog]).await;
         tokio::select! {
             () = tokio::time::sleep(period) => {}
             () = stop.cancelled() => return,
@@ -141,7 +141,7 @@ async fn signs_of_life(period: Duration, stop: CancellationToken) {
     }
 }
 
-async fn tell(state: &[NotifyState<'_>]) {
+async fn send_notification(state: &[NotifyState<'_>]) {
     let Some(path) = socket() else { return };
     let told = tokio::time::timeout(NOTIFY_TIMEOUT, send(&path, state)).await;
     if let Err(error) = told.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {

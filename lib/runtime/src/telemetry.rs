@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn the_consensus_library_is_heard_at_debug_or_by_name() {
+    fn the_consensus_library_logs_at_debug_or_by_name() {
         let heard = |filter: &str| {
             let (dispatch, _control, sink) = logging(LogFormat::Text, filter, false);
             tracing::dispatcher::with_default(&dispatch, || {

@@ -41,18 +41,18 @@ impl RetryHints {
 
     /// Waits until a request of this urgency may be sent.
     pub(super) async fn wait(&self, urgency: Urgency) {
-        if let Some((until, _)) = self.in_force(urgency) {
+        if let Some((until, _)) = self.active_hint(urgency) {
             tokio::time::sleep_until(until).await;
         }
     }
 
     /// Returns the server's previous error while its retry hint is active. Used by callers that cannot wait.
     pub(super) fn check(&self, urgency: Urgency) -> Result<(), IssueError> {
-        self.in_force(urgency)
+        self.active_hint(urgency)
             .map_or(Ok(()), |(_, error)| Err(error))
     }
 
-    fn in_force(&self, urgency: Urgency) -> Option<(Instant, IssueError)> {
+    fn active_hint(&self, urgency: Urgency) -> Option<(Instant, IssueError)> {
         let hints = self.lock();
         let hint = hints.get(&urgency);
         hint.filter(|(until, _)| *until > Instant::now()).cloned()

@@ -120,7 +120,7 @@ async fn a_republished_bundle_does_not_lift_the_post_quantum_requirement() {
 }
 
 #[tokio::test]
-async fn what_is_older_than_what_was_told_is_not_trusted_again() {
+async fn a_bundle_older_than_the_last_received_is_not_trusted() {
     let numbered = |sequence| Bundle {
         sequence: Some(sequence),
         ..bundle(50, 9_000)

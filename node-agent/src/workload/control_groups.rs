@@ -124,7 +124,7 @@ fn in_pod(names: &[String], shared: usize) -> Option<PodContainer> {
                 container: id.to_owned(),
             });
         }
-        if at >= shared && is_of_others(name) {
+        if at >= shared && may_be_delegated(name) {
             let is_beside_agent =
                 at > 0 && names.iter().take(at).all(|name| name == PARENT_SEGMENT);
             return container(name)
@@ -181,7 +181,7 @@ fn is_hex(text: &str, length: usize) -> bool {
 }
 
 /// Returns true if non-system processes may be able to create child cgroups under this cgroup.
-fn is_of_others(name: &str) -> bool {
+fn may_be_delegated(name: &str) -> bool {
     let is_service = name.ends_with(".service") && !RUNTIMES.contains(&name);
     is_service || name.ends_with(".scope") || name.starts_with("lxc") || container(name).is_some()
 }

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_malformed_gives_nothing() {
+    fn an_incomplete_or_malformed_process_status_is_rejected() {
         for (from, to) in [
             ("Uid:\t1000\t1001", "Uid:\t1000"),
             ("Uid:\t1000\t1001", "Uid:\tx\ty"),

@@ -317,14 +317,16 @@ impl ProcessInspector {
         let now = self.process_info.executable(pid)?.location;
         let is_same =
             (now.inode, now.mount_id) == (program.location.inode, program.location.mount_id);
-        is_same.then_some(()).ok_or_else(runs_another)
+        is_same
+            .then_some(())
+            .ok_or_else(exec_during_attestation_error)
     }
 
     fn hash(&self, pid: u32, program: &Executable) -> io::Result<String> {
         let id = self.process_info.executable_id(pid)?;
         let inode = program.location.inode;
         if (id.device, id.inode) != (inode.device, inode.number) {
-            return Err(runs_another());
+            return Err(exec_during_attestation_error());
         }
         if let Some(limit) = self.options.hash_size_max.filter(|limit| id.size > *limit) {
             let (size, text) = (id.size, "bytes, more than workload.hash_size_max");
@@ -382,7 +384,7 @@ fn sha256(mut content: impl io::Read, size: u64) -> io::Result<String> {
     }
 }
 
-fn runs_another() -> io::Error {
+fn exec_during_attestation_error() -> io::Error {
     io::Error::other("it executed another program during attestation")
 }
 

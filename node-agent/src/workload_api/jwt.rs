@@ -108,7 +108,7 @@ pub async fn fetch_jwt_svids(
         if !is_still_held(&now, identity) {
             return Err(caller.no_identity());
         }
-        hand_out(local_api, &state, identity, token)
+        release_token(local_api, &state, identity, token)
     });
     Ok(JwtsvidResponse {
         svids: svids.collect::<Result<_, _>>()?,
@@ -154,7 +154,7 @@ pub(super) async fn fetch_delegated_svid(
         match fetch_uncached(asked).await {
             Ok(token) => {
                 let expires_at = token.expires_at;
-                let svid = hand_out_now(local_api, caller, identity, token).await?;
+                let svid = release_token_now(local_api, caller, identity, token).await?;
                 let spiffe_id = delegator.to_string();
                 let svid = Jwtsvid { spiffe_id, ..svid };
                 return Ok(OnBehalfOfToken { svid, expires_at });
@@ -168,7 +168,7 @@ pub(super) async fn fetch_delegated_svid(
     Err(grpc_status::delegation_not_granted(delegator, &refused))
 }
 
-async fn hand_out_now(
+async fn release_token_now(
     local_api: &LocalApiState,
     caller: &mut AttestedCaller,
     identity: &WorkloadIdentity,
@@ -180,11 +180,11 @@ async fn hand_out_now(
     if !is_still_held(&now, identity) {
         return Err(caller.no_identity());
     }
-    hand_out(local_api, &state, identity, token)
+    release_token(local_api, &state, identity, token)
 }
 
 /// Releases a token to the caller, unless it expired or its authority was withdrawn in the meantime.
-fn hand_out(
+fn release_token(
     local_api: &LocalApiState,
     state: &AgentState,
     asked: &WorkloadIdentity,

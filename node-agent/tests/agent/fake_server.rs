@@ -115,7 +115,7 @@ pub struct Inner {
     /// Answers an attestation or a renewal into the void this many times.
     pub lose_replies: usize,
     /// The error with which Kubernetes node attestation is rejected.
-    pub doubts: Option<&'static str>,
+    pub attestation_error_code: Option<&'static str>,
     /// People who let every workload act for them, by SPIFFE ID.
     pub delegating: BTreeSet<String>,
     /// How often it was accepted.
@@ -270,7 +270,7 @@ impl World {
             banned: false,
             evicted: false,
             lose_replies: 0,
-            doubts: None,
+            attestation_error_code: None,
             delegating: BTreeSet::new(),
             attested: 0,
             issued: Vec::new(),
@@ -494,7 +494,7 @@ impl World {
     }
 
     /// Records an agent's acknowledgement.
-    fn hear(&self, said: pb::AgentMessage) {
+    fn handle_agent_message(&self, said: pb::AgentMessage) {
         if let Some(agent_message::Body::Acknowledge(ack)) = said.body {
             let index = ack.position.map_or(0, |at| at.index);
             self.with(|inner| inner.acknowledged.push((index, ack.bundle_sequence)));
@@ -1104,7 +1104,7 @@ async fn serve_stream(
         tokio::select! {
             changed = changed.changed() => changed.map_err(|_| ())?,
             said = incoming.message() => match said {
-                Ok(Some(said)) => world.hear(said),
+                Ok(Some(said)) => world.handle_agent_message(said),
                 _ => return Ok(()),
             },
             _ = heartbeats.tick() => outgoing.send(heartbeat()).await.map_err(|_| ())?,
@@ -1176,14 +1176,14 @@ impl Service {
         csr: &[u8],
     ) -> Result<Response<tonic::codegen::BoxStream<AttestAgentResponse>>, Status> {
         assert_eq!(payload, br#"{"cluster":"prod","token":"pod-token"}"#);
-        let doubts = self.world.with(|inner| {
+        let attestation_error_code = self.world.with(|inner| {
             if inner.banned {
                 Some("MM-1103")
             } else {
-                inner.doubts
+                inner.attestation_error_code
             }
         });
-        if let Some(code) = doubts {
+        if let Some(code) = attestation_error_code {
             return Err(denied(code));
         }
         self.world.with(|inner| {

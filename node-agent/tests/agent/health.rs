@@ -59,11 +59,11 @@ impl Patient {
             agent,
             sockets,
         };
-        patient.is_well().await;
+        patient.assert_healthy().await;
         patient
     }
 
-    async fn is_well(&mut self) {
+    async fn assert_healthy(&mut self) {
         self.tells(ServingStatus::Serving, &[]).await;
     }
 
@@ -105,7 +105,7 @@ async fn an_agent_whose_socket_was_replaced_is_not_ready() {
     std::fs::rename(&other, socket).unwrap();
     patient.suffers_from(&["socket"]).await;
     std::fs::remove_file(socket).unwrap();
-    patient.is_well().await;
+    patient.assert_healthy().await;
     assert_eq!(ids(&patient.bed.first_x509().await.unwrap()), ["/a"]);
 }
 
@@ -117,7 +117,7 @@ async fn an_agent_whose_own_svid_has_expired_is_not_ready() {
     patient.suffers_from(&["own svid"]).await;
     patient.bed.clock.correct();
     patient.bed.restart_server().await;
-    patient.is_well().await;
+    patient.assert_healthy().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +127,7 @@ async fn an_agent_whose_workload_svids_have_expired_is_not_ready_until_a_server_
     patient.bed.clock.advance(2 * HOUR);
     patient.suffers_from(&["workload svids"]).await;
     patient.bed.restart_server().await;
-    patient.is_well().await;
+    patient.assert_healthy().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +139,7 @@ async fn an_agent_whose_trust_bundle_has_expired_is_not_ready() {
     patient.suffers_from(&all).await;
     patient.bed.clock.correct();
     patient.bed.restart_server().await;
-    patient.is_well().await;
+    patient.assert_healthy().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -503,7 +503,7 @@ async fn silent_server() -> (Address, tokio::task::JoinHandle<()>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_that_say_nothing_hold_nobody_up() {
+async fn unresponsive_servers_do_not_block_the_agent() {
     let mut bed = Bed::new().await;
     bed.world.put_entry(entry("a", "/a"));
     let mut silent = Vec::new();
@@ -890,7 +890,7 @@ async fn a_bundle_is_not_acknowledged_before_servers_are_verified_with_it_after_
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_slept_while_authorities_turned_learns_of_it_by_a_statement() {
+async fn an_agent_that_missed_a_rotation_recovers_from_a_statement() {
     let mut bed = Bed::new().await;
     let agent = bed.start().await;
     key_is_learned(&bed).await;

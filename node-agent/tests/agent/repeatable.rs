@@ -51,7 +51,8 @@ async fn it_attests_for_each_svid_and_renews_by_key_while_nobody_can_confirm_its
     assert_eq!(agent.agent_id().unwrap().as_str(), AGENT);
     renewed(&bed, 2).await;
     assert_eq!(bed.world.with(|inner| inner.attested), 2);
-    bed.world.with(|inner| inner.doubts = Some("MM-1327"));
+    bed.world
+        .with(|inner| inner.attestation_error_code = Some("MM-1327"));
     renewed(&bed, 3).await;
     assert_eq!(bed.world.with(|inner| inner.attested), 2);
     serves(&agent).await;
@@ -64,7 +65,8 @@ async fn it_renews_by_key_although_the_last_server_that_it_tries_is_down() {
     bed.config.server_addresses.push(down);
     bed.world.with(|inner| inner.agent_ttl = SHORT_LIFE);
     let agent = bed.start().await;
-    bed.world.with(|inner| inner.doubts = Some("MM-1327"));
+    bed.world
+        .with(|inner| inner.attestation_error_code = Some("MM-1327"));
     renewed(&bed, 2).await;
     assert_eq!(bed.world.with(|inner| inner.attested), 1);
     serves(&agent).await;
@@ -108,7 +110,8 @@ async fn a_replaced_node_that_cannot_attest_still_applies_withdrawals_in_time() 
         let bed = pod().await;
         let agent = bed.start().await;
         serves(&agent).await;
-        bed.world.with(|inner| inner.doubts = Some(code));
+        bed.world
+            .with(|inner| inner.attestation_error_code = Some(code));
         let started = tokio::time::Instant::now();
         let node = Some(pb::Node {
             replaced: true,
@@ -125,7 +128,7 @@ async fn a_replaced_node_that_cannot_attest_still_applies_withdrawals_in_time() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_goes_over_to_a_cluster_that_was_set_up_again() {
+async fn the_agent_joins_a_reinitialized_cluster() {
     let mut bed = pod().await;
     for _ in 0..5 {
         bed.world.republish_bundle();
@@ -155,12 +158,13 @@ async fn it_goes_over_to_a_cluster_that_was_set_up_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_for_now_and_a_ban_lasts_until_the_servers_end_it() {
+async fn a_refusal_is_temporary_and_a_ban_lasts_until_lifted() {
     let bed = pod().await;
-    bed.world.with(|inner| inner.doubts = Some("MM-1220"));
+    bed.world
+        .with(|inner| inner.attestation_error_code = Some("MM-1220"));
     let mut agent = bed.launch().await;
     // An operator corrects the server's configuration.
-    bed.world.with(|inner| inner.doubts = None);
+    bed.world.with(|inner| inner.attestation_error_code = None);
     within(agent.wait_until_ready()).await.unwrap();
 
     bed.world.with(|inner| inner.banned = true);

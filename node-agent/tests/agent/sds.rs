@@ -368,7 +368,7 @@ async fn an_old_envoy_or_one_that_asks_for_it_gets_plain_authorities() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rotation_is_pushed_with_a_new_version_and_an_acknowledgement_is_no_question() {
+async fn rotation_is_pushed_with_a_new_version_and_an_ack_gets_no_response() {
     let bed = Bed::new().await;
     bed.world.put_entry(entry("a", "/a"));
     let _agent = bed.start().await;
@@ -503,7 +503,7 @@ async fn fetch_answers_once_or_denies_and_delta_is_unimplemented() {
 }
 
 /// The first request of an Envoy that describes itself at length.
-fn talkative(bytes: usize) -> DiscoveryRequest {
+fn request_with_large_metadata(bytes: usize) -> DiscoveryRequest {
     let text = prost_types::value::Kind::StringValue("x".repeat(bytes));
     DiscoveryRequest {
         node: Some(node(20, &[("extensions", text)])),
@@ -512,13 +512,13 @@ fn talkative(bytes: usize) -> DiscoveryRequest {
 }
 
 #[tokio::test(start_paused = true)]
-async fn envoys_that_describe_themselves_at_length_are_served() {
+async fn envoys_with_large_metadata_are_served() {
     let bed = Bed::new().await;
     bed.world.put_entry(entry("a", "/a"));
     let _agent = bed.start().await;
     let mut envoys = Vec::new();
     for _ in 0..12 {
-        let mut envoy = Envoy::open(&bed, talkative(1_000_000)).await;
+        let mut envoy = Envoy::open(&bed, request_with_large_metadata(1_000_000)).await;
         assert_eq!(names(&envoy.next().await.unwrap()), ["default"]);
         envoys.push(envoy);
     }
@@ -533,7 +533,7 @@ async fn what_one_connection_makes_the_agent_hold_is_bounded() {
     let mut open = Vec::new();
     let refused = loop {
         let requests = tokio_stream::StreamExt::chain(
-            tokio_stream::iter([talkative(1_000_000)]),
+            tokio_stream::iter([request_with_large_metadata(1_000_000)]),
             tokio_stream::pending(),
         );
         let mut client = SecretDiscoveryServiceClient::new(channel.clone());
@@ -546,7 +546,7 @@ async fn what_one_connection_makes_the_agent_hold_is_bounded() {
     };
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     assert_eq!(open.len(), 16);
-    let mut other = Envoy::open(&bed, talkative(1_000_000)).await;
+    let mut other = Envoy::open(&bed, request_with_large_metadata(1_000_000)).await;
     assert_eq!(names(&other.next().await.unwrap()), ["default"]);
 }
 

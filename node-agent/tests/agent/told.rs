@@ -55,7 +55,7 @@ async fn when_a_server_tells_of_the_bundle_that_the_agent_has_the_next_one_is_as
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_that_means_nothing_is_told_and_not_served() {
+async fn an_invalid_entry_is_reported_and_not_served() {
     let bed = Bed::new().await;
     let (log, _guard) = CapturedLog::start();
     let agent = bed.start().await;
@@ -74,7 +74,7 @@ async fn an_entry_that_means_nothing_is_told_and_not_served() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sealed_cache_that_was_altered_is_discarded_and_told() {
+async fn an_altered_sealed_cache_is_discarded_and_reported() {
     let bed = Bed::new().await;
     bed.world.put_entry(entry("a", "/a"));
     let agent = bed.start().await;
@@ -107,7 +107,7 @@ async fn a_data_directory_that_cannot_be_made_ends_the_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_nobody_invited_says_what_to_give_it() {
+async fn an_agent_without_credentials_reports_what_is_missing() {
     let mut bed = Bed::new().await;
     bed.config.evidence = AttestationEvidence::None;
     let mut agent = bed.launch().await;

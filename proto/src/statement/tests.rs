@@ -197,7 +197,7 @@ fn whatever_is_wrong_with_it_a_statement_is_refused() {
 }
 
 #[test]
-fn a_key_without_its_alternative_half_speaks_for_nobody() {
+fn a_key_without_its_alternative_half_is_refused() {
     let server = Server::new();
     let native = AuthorityKey::from_keys(
         mintmark_identity::key_manager::SigningKey::from_pkcs8(

@@ -534,7 +534,7 @@ fn an_input_mask_hides_bad_fields_that_it_does_not_name() {
 }
 
 #[test]
-fn numbers_that_spires_message_cannot_say_are_said_as_the_largest() {
+fn numbers_too_large_for_spires_message_saturate() {
     let mut entry = full_entry();
     entry.revision = u64::MAX;
     entry.x509_svid_ttl = Some(Duration::from_secs(u64::MAX));

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_that_fills_all_places_with_silence_keeps_nobody_else_out() {
+    async fn idle_connections_from_one_host_do_not_block_others() {
         let domain = FakeTrustDomain::new("example.org");
         let agent = domain.agent(&["/web"]);
         let source = agent.source().await;

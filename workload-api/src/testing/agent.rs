@@ -63,7 +63,7 @@ impl FakeAgent {
             folder,
             task,
         };
-        agent.say_tokens();
+        agent.serve_tokens();
         agent.give(paths);
         agent
     }
@@ -138,7 +138,7 @@ impl FakeAgent {
         &self.api
     }
 
-    fn say_tokens(&self) {
+    fn serve_tokens(&self) {
         let (domain, paths) = (self.domain.clone(), Arc::clone(&self.paths));
         self.api
             .jwt

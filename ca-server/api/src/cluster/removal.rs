@@ -100,7 +100,7 @@ async fn check_quorum(guard: &RequestGuard, asked: &RemoveServerRequest) -> Resu
     }
     let voters = consensus.watch_status().borrow().voters.clone();
     let unreachable_servers = consensus.unreachable_among(&voters).await;
-    if !is_majority_there(&voters, &unreachable_servers) {
+    if !is_majority_reachable(&voters, &unreachable_servers) {
         let unreachable_servers = names(guard, &unreachable_servers);
         return Err(ApiError::NoQuorum {
             unreachable_servers,
@@ -109,7 +109,7 @@ async fn check_quorum(guard: &RequestGuard, asked: &RemoveServerRequest) -> Resu
     let staying = remaining_voters(guard, asked.node_id);
     if !asked.force
         && is_voter(guard, asked.node_id)
-        && !is_majority_there(&staying, &unreachable_servers)
+        && !is_majority_reachable(&staying, &unreachable_servers)
     {
         let unreachable_servers = names(guard, staying.intersection(&unreachable_servers));
         return Err(ApiError::QuorumAtRisk {
@@ -120,7 +120,7 @@ async fn check_quorum(guard: &RequestGuard, asked: &RemoveServerRequest) -> Resu
     read.map_err(|_| ApiError::StaleState)
 }
 
-fn is_majority_there(voters: &BTreeSet<u64>, unreachable_servers: &BTreeSet<u64>) -> bool {
+fn is_majority_reachable(voters: &BTreeSet<u64>, unreachable_servers: &BTreeSet<u64>) -> bool {
     let there = voters.difference(unreachable_servers).count();
     there.saturating_mul(2) > voters.len()
 }

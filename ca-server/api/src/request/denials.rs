@@ -44,7 +44,7 @@ pub struct DenialTarget {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct DenialGroup {
     /// Whether the caller was unauthenticated.
-    is_stranger: bool,
+    is_unauthenticated: bool,
     action: String,
     subject: String,
     reason: &'static str,
@@ -99,7 +99,7 @@ struct DenialCounts {
 impl DenialCounts {
     /// Counts a denial. Returns true if it must be recorded now.
     fn count(&mut self, kind: &DenialGroup, target: Option<&DenialTarget>) -> bool {
-        let alike = |known: &&DenialGroup| known.is_stranger == kind.is_stranger;
+        let alike = |known: &&DenialGroup| known.is_unauthenticated == kind.is_unauthenticated;
         if !self.kinds.contains_key(kind) && self.kinds.keys().filter(alike).count() >= KINDS_MAX {
             self.others = self.others.saturating_add(1);
             return false;
@@ -115,7 +115,7 @@ impl DenialCounts {
     fn leaves(self) -> Vec<(bool, RecordDenial)> {
         let repeated = self.kinds.into_iter().filter(|(_, one)| one.more > 0);
         let mut leaves: Vec<_> = repeated
-            .map(|(kind, one)| (kind.is_stranger, kind.summary(one.more)))
+            .map(|(kind, one)| (kind.is_unauthenticated, kind.summary(one.more)))
             .collect();
         if self.others > 0 {
             let others = RecordDenial {
@@ -169,7 +169,7 @@ impl DenialRecorder {
             return;
         };
         self.note(&DenialGroup {
-            is_stranger: false,
+            is_unauthenticated: false,
             action: action.name().to_owned(),
             subject: id.to_string(),
             reason: denied.reason(),
@@ -179,7 +179,7 @@ impl DenialRecorder {
     /// Records that an agent was denied a secret for one of its workloads.
     pub fn record_secret_denial(&self, caller: &Caller, target: DenialTarget) {
         let kind = DenialGroup {
-            is_stranger: false,
+            is_unauthenticated: false,
             action: "secret.release".to_owned(),
             subject: caller.rate_limit_key(),
             reason: refusal_code(Refusal::NotAuthorized),
@@ -190,7 +190,7 @@ impl DenialRecorder {
     /// Records a denial by the site policy. `action` is the command's audit action.
     pub fn record_policy_denial(&self, requester: &str, action: &str, target: DenialTarget) {
         let kind = DenialGroup {
-            is_stranger: false,
+            is_unauthenticated: false,
             action: action.to_owned(),
             subject: requester.to_owned(),
             reason: "policy",
@@ -217,7 +217,7 @@ impl DenialRecorder {
             );
         }
         self.note(&DenialGroup {
-            is_stranger: true,
+            is_unauthenticated: true,
             action: action.to_owned(),
             subject,
             reason,
@@ -237,7 +237,7 @@ impl DenialRecorder {
         if !lock(&self.denial_counts).count(kind, target.as_ref()) {
             return;
         }
-        let denial = (kind.is_stranger, kind.leaf(target.clone()));
+        let denial = (kind.is_unauthenticated, kind.leaf(target.clone()));
         if self.queue.try_send(denial).is_err() {
             // The writer's queue is full, so count this denial in the summary instead.
             lock(&self.denial_counts).count(kind, target.as_ref());
@@ -274,14 +274,14 @@ impl DenialWriter {
                 },
                 _ = period.tick() => std::mem::take(&mut *lock(&self.denial_counts)).leaves(),
             };
-            for (is_stranger, refusal) in due {
-                self.write(is_stranger, refusal).await;
+            for (is_unauthenticated, refusal) in due {
+                self.write(is_unauthenticated, refusal).await;
             }
         }
     }
 
-    async fn write(&self, is_stranger: bool, refusal: RecordDenial) {
-        let (kind, node_id) = match is_stranger {
+    async fn write(&self, is_unauthenticated: bool, refusal: RecordDenial) {
+        let (kind, node_id) = match is_unauthenticated {
             true => (actor::Kind::Nobody, 0),
             false => (actor::Kind::Server, self.node_id),
         };
@@ -303,9 +303,9 @@ mod tests {
 
     use super::*;
 
-    fn kind(is_stranger: bool, subject: usize) -> DenialGroup {
+    fn kind(is_unauthenticated: bool, subject: usize) -> DenialGroup {
         DenialGroup {
-            is_stranger,
+            is_unauthenticated,
             action: "agent.attest".to_owned(),
             subject: subject.to_string(),
             reason: "token_unknown",
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn leaves_are_bounded_whatever_strangers_do_and_leave_room_for_others() {
+    fn anonymous_denials_are_bounded_and_leave_room_for_others() {
         let mut sums = DenialCounts::default();
         let refused = (0..10_000).map(|number| sums.count(&kind(true, number), None));
         assert_eq!(refused.filter(|is_first| *is_first).count(), KINDS_MAX);

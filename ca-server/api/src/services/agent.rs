@@ -266,9 +266,9 @@ impl AgentService {
                     .next_agents(after.as_ref(), AGENTS_PER_SCAN_STEP);
                 (take(&found), next)
             };
-            let (goes_on, next) = self.guard.scan_step(caller, step).await;
+            let (should_continue, next) = self.guard.scan_step(caller, step).await;
             after = next;
-            if !goes_on || after.is_none() {
+            if !should_continue || after.is_none() {
                 return;
             }
         }

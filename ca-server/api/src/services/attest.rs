@@ -139,7 +139,7 @@ impl AgentService {
             .svid_requests
             .issue_first_agent_svid(permit, agent.clone(), csr);
         let signed = self.guard.record_issuance(SvidKind::X509, asked).await?;
-        self.tell_namesakes(&agent);
+        self.warn_about_node_name_conflict(&agent);
         Ok((signed, evidence.can_reattest))
     }
 
@@ -180,13 +180,13 @@ impl AgentService {
     }
 
     /// Warns that the node has the name of another one, which suggests that its join command was run on the wrong node.
-    fn tell_namesakes(&self, agent: &SpiffeId) {
+    fn warn_about_node_name_conflict(&self, agent: &SpiffeId) {
         let now = self.guard.host.clock.now();
-        let namesakes = self
+        let conflicts = self
             .guard
             .consensus
             .read(|state| state.node_name_conflicts(agent, now));
-        if let Some(first) = namesakes.first() {
+        if let Some(first) = conflicts.first() {
             tracing::warn!(
                 code = %code::NAMESAKE, %agent, name = %first.name, other = %first.agent,
                 "a node joined with the name of another node, so both serve that name's entries"
@@ -290,7 +290,7 @@ struct CountedNode<'a> {
 #[async_trait]
 impl AttestingNode for CountedNode<'_> {
     fn rate_limit_address(&self) -> &str {
-        &self.node.neighbourhood
+        &self.node.source_network
     }
 
     fn key_sha256(&self) -> [u8; 32] {
@@ -322,14 +322,14 @@ struct StreamedNode {
     messages: BoxStream<wire::AttestAgentRequest>,
     challenges: mpsc::Sender<Vec<u8>>,
     rounds: usize,
-    neighbourhood: String,
+    source_network: String,
 }
 
 impl StreamedNode {
     /// With the challenges that it has to answer.
     fn new(
         messages: BoxStream<wire::AttestAgentRequest>,
-        neighbourhood: String,
+        source_network: String,
     ) -> (Self, mpsc::Receiver<Vec<u8>>) {
         let (challenges, asked) = mpsc::channel(1);
         let rounds = 0;
@@ -337,7 +337,7 @@ impl StreamedNode {
             messages,
             challenges,
             rounds,
-            neighbourhood,
+            source_network,
         };
         (node, asked)
     }

@@ -93,7 +93,7 @@ impl wire::audit_server::Audit for AuditService {
             asked.limit = 0;
             if from_end {
                 let mut turn = self.guard.acquire_query_slot(&caller).await;
-                let last = self.last_in_sight(&mut follower, &mut turn, start);
+                let last = self.start_of_last_visible(&mut follower, &mut turn, start);
                 asked.start = last.await?;
                 asked.from_end = false;
             }
@@ -212,7 +212,7 @@ impl wire::audit_server::Audit for AuditService {
 impl AuditService {
     /// Returns the index at which the last `wanted` events visible to the caller begin, looking back at most
     /// `LOOK_BACK_MAX` events.
-    async fn last_in_sight(
+    async fn start_of_last_visible(
         &self,
         stream_caller: &mut StreamCaller,
         caller_turn: &mut QuerySlot,
@@ -368,7 +368,7 @@ fn watched(
             };
             let Some(chunk) = next else { break };
             let chunk = chunk.map_err(ApiError::from)?;
-            let seen = stream_caller.read_as_caller(&guard, |view| runs_in_sight(view, &chunk)).await?;
+            let seen = stream_caller.read_as_caller(&guard, |view| visible_ranges(view, &chunk)).await?;
             for run in seen {
                 let length = usize::try_from(left).unwrap_or(usize::MAX).min(run.len());
                 left = left.saturating_sub(length as u64);
@@ -382,7 +382,7 @@ fn watched(
 }
 
 /// Returns the index ranges of the chunk's events that are visible to the caller.
-fn runs_in_sight(view: &ScopedState<'_>, chunk: &LeafChunk) -> Vec<Range<usize>> {
+fn visible_ranges(view: &ScopedState<'_>, chunk: &LeafChunk) -> Vec<Range<usize>> {
     if view.is_unrestricted() {
         return iter::once(0..chunk.leaves.len()).collect();
     }

@@ -244,9 +244,9 @@ impl EntryService {
                 let (found, next) = filter.next_matches(&view, after.as_ref());
                 (take(state, &found), next)
             };
-            let (goes_on, next) = self.0.scan_step(caller, step).await;
+            let (should_continue, next) = self.0.scan_step(caller, step).await;
             after = next;
-            if !goes_on || after.is_none() {
+            if !should_continue || after.is_none() {
                 return;
             }
         }

@@ -87,7 +87,7 @@ fn to_wire(authority: &Authority) -> wire::AuthorityState {
     }
 }
 
-fn forbidden_now(detail: &str) -> ApiError {
+fn conflict_error(detail: &str) -> ApiError {
     ApiError::Refused {
         kind: Refusal::Conflict,
         detail: detail.to_owned(),
@@ -151,7 +151,7 @@ impl LocalAuthorityService {
         }
         let ground = self.wait_until_known(id).await;
         let Some(ground) = ground else {
-            return Err(forbidden_now(
+            return Err(conflict_error(
                 "the servers have not yet proven that they can use the authority; retry in a few seconds",
             ));
         };
@@ -186,7 +186,7 @@ impl LocalAuthorityService {
                 )
             })
         });
-        refusal.map_or(Ok(()), |detail| Err(forbidden_now(&detail)))
+        refusal.map_or(Ok(()), |detail| Err(conflict_error(&detail)))
     }
 
     /// Waits briefly for all parties to receive the authority. Returns the justification for activating it, or `None`
@@ -226,7 +226,7 @@ impl LocalAuthorityService {
     ) -> Result<wire::AuthorityState, ApiError> {
         let (permit, slots) = self.slots(request, action, kind).await?;
         if slots.active.as_ref().and_then(upstream_id).is_some() {
-            return Err(forbidden_now(
+            return Err(conflict_error(
                 "the authorities are signed by an upstream CA, and can only be revoked together with it",
             ));
         }
@@ -263,7 +263,7 @@ impl LocalAuthorityService {
         const FIELD: &str = "subject_key_id";
         let (permit, slots) = self.slots(request, action, X509).await?;
         let Some(present) = slots.active.as_ref().and_then(upstream_id) else {
-            return Err(forbidden_now("there is no upstream authority"));
+            return Err(conflict_error("there is no upstream authority"));
         };
         let id = subject_key_id.to_ascii_lowercase();
         if id.is_empty() {

@@ -158,7 +158,7 @@ impl ArchiveJob {
     }
 
     /// Returns true if a recent failure calls for another look at the store.
-    fn take_doubt(&self) -> bool {
+    fn take_recheck_needed(&self) -> bool {
         let mut status = self.audit.archive.status.lock();
         std::mem::take(&mut status.has_failed_read)
             || status.problem.is_some()
@@ -181,7 +181,7 @@ impl ArchiveJob {
     }
 
     async fn probe(&mut self, round: &Round) -> Result<(), RoundError> {
-        let is_current = !self.take_doubt() && self.probed == Some(round.storage.archived);
+        let is_current = !self.take_recheck_needed() && self.probed == Some(round.storage.archived);
         if is_current || round.storage.parts.is_empty() {
             return Ok(());
         }
@@ -227,7 +227,7 @@ impl ArchiveJob {
         plan: Option<&mut ReleasePlan>,
     ) -> Result<bool, RoundError> {
         let is_expiry_due = self.expiry.is_due(round);
-        let is_idle = !self.take_doubt()
+        let is_idle = !self.take_recheck_needed()
             && round.unindexed_segment().is_none()
             && !is_expiry_due
             && !self.deletion.is_unfinished

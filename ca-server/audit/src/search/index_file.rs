@@ -61,18 +61,18 @@ impl IndexFile {
         folder: &Path,
     ) -> (Self, Vec<SegmentSummary>, Option<LastIndexedLeaf>) {
         let path = folder.join(SEARCH_FILE);
-        let mut shelf = Self {
+        let mut index_store = Self {
             disk,
             path,
             database: None,
             failed: None,
         };
-        match shelf.load() {
-            Ok((summaries, mark)) => (shelf, summaries, mark),
+        match index_store.load() {
+            Ok((summaries, mark)) => (index_store, summaries, mark),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the audit log's search index; rebuilding it");
-                shelf.remove_all();
-                (shelf, Vec::new(), None)
+                index_store.remove_all();
+                (index_store, Vec::new(), None)
             }
         }
     }

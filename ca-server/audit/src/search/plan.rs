@@ -15,7 +15,7 @@ use crate::tail::LeavesError;
 impl SearchIndex {
     /// Splits off one end of a non-empty range, up to the nearest boundary of a segment, the index or the archive.
     /// Archived segments are taken in groups, and dropped leaves all at once.
-    pub(super) fn take_part(&self, left: &mut Range<u64>, from_end: bool) -> Range<u64> {
+    pub(super) fn take_next_range(&self, left: &mut Range<u64>, from_end: bool) -> Range<u64> {
         let Range { start, end } = *left;
         let (covered, first_local) = (self.covered(), self.first_local());
         let first_available = self.leaves.first_available();

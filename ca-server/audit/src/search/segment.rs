@@ -36,7 +36,7 @@ impl Default for SegmentSummary {
 }
 
 impl SegmentSummary {
-    pub fn take_in(&mut self, leaf: &Leaf) {
+    pub fn ingest(&mut self, leaf: &Leaf) {
         self.first_leaf_time_ms = self.first_leaf_time_ms.min(leaf.time_ms);
         self.last_leaf_time_ms = self.last_leaf_time_ms.max(leaf.time_ms);
         if let Some(issuance) = leaf
@@ -109,7 +109,7 @@ impl OpenSegment {
             let offset = LeafOffset::try_from(offset).unwrap_or(LeafOffset::MAX);
             // Corrupt leaves are reported by readers of the log.
             if let Ok(leaf) = Leaf::decode(&**bytes) {
-                self.summary.take_in(&leaf);
+                self.summary.ingest(&leaf);
                 let terms = leaf_search_terms(&leaf).into_iter();
                 self.postings.extend(terms.map(|term| (term, offset)));
             }

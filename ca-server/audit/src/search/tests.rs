@@ -450,7 +450,7 @@ async fn searches_work_again_after_the_disk_refused_a_write() {
 }
 
 #[tokio::test]
-async fn power_may_go_at_any_write_of_the_index() {
+async fn the_index_survives_a_power_cut_at_any_write() {
     let log = FakeLog::new(40);
     for at in 1.. {
         let disk = SimDisk::new(at);

@@ -45,7 +45,7 @@ impl IndexUpdater {
             return self.restart_at(first_local).await;
         }
         let first_segment = first_local / width;
-        let shelf = {
+        let index_store = {
             let mut indexed = self.index.indexed();
             let count = first_segment.saturating_sub(indexed.first_segment);
             if count == 0 {
@@ -56,12 +56,12 @@ impl IndexUpdater {
             indexed.summaries = kept;
             indexed.first_segment = first_segment;
             indexed.first_leaf = first_segment * width;
-            (!indexed.summaries.is_empty()).then(|| indexed.shelf.clone())
+            (!indexed.summaries.is_empty()).then(|| indexed.index_store.clone())
         };
-        let Some(shelf) = shelf else {
+        let Some(index_store) = index_store else {
             return self.remove_file().await;
         };
-        let remove = move || shelf.remove_segments_before(first_segment);
+        let remove = move || index_store.remove_segments_before(first_segment);
         let removed = self.index.disk.run(remove).await;
         Ok(removed.unwrap_or(Err(INTERRUPTED))?)
     }
@@ -84,8 +84,8 @@ impl IndexUpdater {
     }
 
     async fn remove_file(&self) -> Result<(), SearchError> {
-        let mut shelf = self.index.indexed().shelf.take();
-        let removed = self.index.disk.run(move || shelf.remove_all()).await;
+        let mut index_store = self.index.indexed().index_store.take();
+        let removed = self.index.disk.run(move || index_store.remove_all()).await;
         Ok(removed.map_err(|_| INTERRUPTED)?)
     }
 

@@ -317,7 +317,7 @@ struct LogTail {
 
 impl LogTail {
     /// Returns true if `other` existed first, and continued after this log had started.
-    fn ran_beside(&self, other: &Self) -> bool {
+    fn ran_concurrently_with(&self, other: &Self) -> bool {
         if !self.follows.is_empty() {
             return self
                 .follows
@@ -400,7 +400,11 @@ async fn read_later_logs(
         .iter()
         .filter(|log| !choice.included.contains(&log.name))
     {
-        if let Some(other) = logs.iter().chain([own]).find(|other| log.ran_beside(other)) {
+        if let Some(other) = logs
+            .iter()
+            .chain([own])
+            .find(|other| log.ran_concurrently_with(other))
+        {
             return Err(ReadArchiveError::ConcurrentLog {
                 log: log.name.clone(),
                 other: other.name.clone(),

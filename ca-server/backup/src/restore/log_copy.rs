@@ -541,7 +541,7 @@ impl LostPeriod {
             let is_wanted = event
                 .kind()
                 .is_none_or(|kind| should_include(kind, event.at));
-            if !is_wanted || !is_legible(*index, event)? {
+            if !is_wanted || !is_replayable(*index, event)? {
                 continue;
             }
             let about = object_of(event);
@@ -594,7 +594,7 @@ fn as_replacement(action: &str) -> &str {
 }
 
 /// Returns true if the event can be used. Fails if the subject is unreadable but is required for replay.
-fn is_legible(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
+fn is_replayable(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
     let is_erased = event.subject.is_empty();
     if !is_erased && !event.subject.starts_with(HIDDEN_ID_PREFIX) {
         return Ok(true);

@@ -17,7 +17,7 @@ async fn diverged(consensus: &Consensus<Names>) -> Divergence {
 }
 
 /// Asserts that no fault occurs during several rounds of digest comparison.
-async fn goes_on(consensus: &Consensus<Names>) {
+async fn assert_keeps_running(consensus: &Consensus<Names>) {
     let fault = tokio::time::timeout(Duration::from_secs(10), consensus.wait_for_failure()).await;
     assert!(fault.is_err(), "{fault:?}");
 }
@@ -31,7 +31,7 @@ async fn equal_states_go_on() {
         cluster.propose(1, &format!("{number}")).await.unwrap();
     }
     for node in cluster.nodes.values() {
-        goes_on(&node.consensus).await;
+        assert_keeps_running(&node.consensus).await;
         assert_eq!(node.consensus.diverged_member_count(), 0);
     }
 }
@@ -73,7 +73,7 @@ async fn of_three_the_one_that_differs_stops_and_the_others_go_on() {
         for node in &others {
             let other = &cluster.nodes[node].consensus;
             assert_eq!(other.diverged_member_count(), 1, "the alarm");
-            goes_on(other).await;
+            assert_keeps_running(other).await;
         }
         cluster.propose(via, "c").await.unwrap();
         for node in &others {
@@ -87,7 +87,7 @@ async fn of_three_the_one_that_differs_stops_and_the_others_go_on() {
         cluster.settled().await;
         cluster.all_have(&["a", "b", "c"]).await;
         let again = cluster.nodes[&wrong].consensus.clone();
-        goes_on(&again).await;
+        assert_keeps_running(&again).await;
         for node in cluster.nodes.values() {
             assert_eq!(node.consensus.diverged_member_count(), 0);
         }
@@ -120,7 +120,7 @@ async fn a_difference_that_left_no_leaf_is_found_at_the_next_digest() {
     let wrong = cluster.follower().await;
     let consensus = cluster.nodes[&wrong].consensus.clone();
     consensus.corrupt_state(Names::corrupt_name);
-    goes_on(&consensus).await;
+    assert_keeps_running(&consensus).await;
     let via = *cluster.nodes.keys().find(|node| **node != wrong).unwrap();
     for number in 0..20 {
         cluster.propose(via, &format!("{number}")).await.unwrap();
@@ -131,7 +131,7 @@ async fn a_difference_that_left_no_leaf_is_found_at_the_next_digest() {
     assert_ne!(divergence.own.state_sha256, divergence.theirs.state_sha256);
     for (node, running) in &cluster.nodes {
         if *node != wrong {
-            goes_on(&running.consensus).await;
+            assert_keeps_running(&running.consensus).await;
         }
     }
 }
@@ -148,6 +148,6 @@ async fn a_learner_that_differs_stops_alone() {
     learner.corrupt_state(Names::corrupt_tree);
     cluster.propose(1, "b").await.unwrap();
     assert_eq!(diverged(&learner).await.node, 1);
-    goes_on(&leader).await;
+    assert_keeps_running(&leader).await;
     cluster.propose(1, "c").await.unwrap();
 }

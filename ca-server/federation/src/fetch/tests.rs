@@ -231,7 +231,7 @@ async fn fed_n5_what_is_no_whole_bundle_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_an_operator_leads_into_a_private_network() {
+async fn only_an_operator_can_configure_a_private_endpoint() {
     let mut world = World::new();
     let private = "127.0.0.1";
     let within = world.serve_both(private, false).await;

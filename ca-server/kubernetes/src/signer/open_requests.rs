@@ -154,7 +154,7 @@ impl OpenRequests {
             PodCertificateError::NoEntry { pod, .. } => Some(pod.clone()),
             _ => None,
         };
-        let pause = match problem.may_pass() {
+        let pause = match problem.is_transient() {
             true => SHORT_RETRY_DELAY
                 .saturating_mul(open.failures)
                 .min(LONG_RETRY_DELAY),
@@ -163,7 +163,7 @@ impl OpenRequests {
         let due = now + pause;
         open.due = Some(due);
         self.due.insert((due, uid.clone()));
-        let is_soon_over = problem.may_pass() && open.failures < FAILURES_BEFORE_REPORT;
+        let is_soon_over = problem.is_transient() && open.failures < FAILURES_BEFORE_REPORT;
         if is_soon_over || matches!(problem, PodCertificateError::PodGone) {
             return false;
         }

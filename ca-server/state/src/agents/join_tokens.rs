@@ -208,7 +208,7 @@ impl State {
                 .scopes_for(Permission::GrantPrivileges)
                 .is_everywhere()
             {
-                self.check_modest(&hash, &token.created_by)?;
+                self.check_unprivileged_token(&hash, &token.created_by)?;
             }
         } else {
             token.created_by.clear();
@@ -260,7 +260,7 @@ impl State {
 
     /// Checks that an operator with limited roles may create this token. The token must not map to a past, present or
     /// expected agent, and the operator must be within the quota of unused tokens.
-    fn check_modest(&self, hash: &[u8; 32], created_by: &str) -> Decision<()> {
+    fn check_unprivileged_token(&self, hash: &[u8; 32], created_by: &str) -> Decision<()> {
         if self.has_agent_for_token(hash) {
             return Err(CommandRefusal::awaited_token());
         }

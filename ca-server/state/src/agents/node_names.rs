@@ -14,7 +14,7 @@ use crate::State;
 use crate::agents::AGENT_ID_SELECTOR;
 
 /// Maximum number of name conflicts reported per node. Listing every conflict for every node would have quadratic cost.
-pub const NAMESAKES_MAX: usize = 10;
+pub const NAME_CONFLICTS_MAX: usize = 10;
 
 /// Another machine with the same name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,7 +31,7 @@ impl State {
         self.own_names(agent).map(|entry| &entry.spiffe_id)
     }
 
-    /// Returns agents that joined with the same name as this agent, up to [`NAMESAKES_MAX`] per name. Both must have a
+    /// Returns agents that joined with the same name as this agent, up to [`NAME_CONFLICTS_MAX`] per name. Both must have a
     /// valid SVID at `now`, since a banned or departed agent gains nothing from a name.
     #[must_use]
     pub fn node_name_conflicts(
@@ -46,7 +46,7 @@ impl State {
             let others = self.live_name_entries(name, now);
             others
                 .filter(|entry| entry.parent_id != *agent)
-                .take(NAMESAKES_MAX)
+                .take(NAME_CONFLICTS_MAX)
         });
         same.map(|entry| NodeNameConflict {
             name: entry.spiffe_id.clone(),
@@ -65,9 +65,14 @@ impl State {
 
     /// Returns true if a name entry with this ID is, or would be, reported by [`Self::node_name_conflicts`].
     #[must_use]
-    pub fn is_among_first_namesakes(&self, name: &SpiffeId, id: &EntryId, now: Timestamp) -> bool {
+    pub fn is_among_reported_conflicts(
+        &self,
+        name: &SpiffeId,
+        id: &EntryId,
+        now: Timestamp,
+    ) -> bool {
         // Take one more than the limit, because an agent does not conflict with itself.
-        let last = self.live_name_entries(name, now).nth(NAMESAKES_MAX);
+        let last = self.live_name_entries(name, now).nth(NAME_CONFLICTS_MAX);
         last.is_none_or(|last| *id <= last.id)
     }
 

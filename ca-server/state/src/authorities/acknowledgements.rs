@@ -97,7 +97,7 @@ impl State {
         let mut authority = self.authorities.require_authority(&body.authority_id)?;
         check_activable(&authority, body.ground(), context.now)?;
         let missing = missing_acknowledgements(self, &body.authority_id, context.now);
-        self.check_ground(context, &authority, body.ground(), &missing)?;
+        self.check_transition_reason(context, &authority, body.ground(), &missing)?;
 
         let before = authority_state_name(&authority);
         let previous = self.authorities.active(authority.kind()).cloned();
@@ -113,7 +113,7 @@ impl State {
             authority.published_at_ms = context.now.unix_millis();
         }
         self.authorities.put(authority);
-        let reason = ground_text(body.ground(), missing.len());
+        let reason = transition_reason_text(body.ground(), missing.len());
         self.activation_leaves(context, body, before, &reason, &missing);
         if let Some(previous) = previous {
             self.record_authority_transition(
@@ -132,7 +132,7 @@ impl State {
         })
     }
 
-    fn check_ground(
+    fn check_transition_reason(
         &self,
         context: &ApplyContext<'_>,
         authority: &Authority,
@@ -200,7 +200,7 @@ impl State {
     }
 }
 
-fn ground_text(ground: Ground, missing: usize) -> String {
+fn transition_reason_text(ground: Ground, missing: usize) -> String {
     let word = match ground {
         Ground::Unspecified => "unspecified",
         Ground::Acknowledged => "acknowledged",

@@ -235,7 +235,7 @@ impl State {
             self.keep_only(server, body);
         }
         self.revoke_lost(&body.revoked_authorities);
-        self.mistrust_keys(context.now);
+        self.mark_keys_exposed(context.now);
         if let Some(evictions) = &mut self.evictions {
             evictions.remember_denied(&rebirth, context.now);
         }
@@ -418,7 +418,7 @@ impl State {
 
     /// Schedules immediate rotation of the previous epoch's authorities and data keys, as when a server is removed.
     /// Other parties may have a copy of the data that this state was restored from.
-    fn mistrust_keys(&mut self, now: Timestamp) {
+    fn mark_keys_exposed(&mut self, now: Timestamp) {
         self.servers
             .record_departure(self.authorities.time_after_last_prepared_ms(now));
         let data_key = self.vault.all_wrapped_keys().map(|key| key.version).max();

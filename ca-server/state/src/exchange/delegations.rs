@@ -430,8 +430,8 @@ impl State {
     pub(crate) fn delegated_entries(&self) -> impl Iterator<Item = (&EntryId, &OperatorId)> {
         self.delegations.by_person.keys().flat_map(|id| {
             let entries = self.live_delegations(id).flat_map(|one| {
-                let namesakes = self.entries.with_spiffe_id(&one.program);
-                let unbound = namesakes.take_while(|_| one.entry_ids.is_empty());
+                let same_id_entries = self.entries.with_spiffe_id(&one.program);
+                let unbound = same_id_entries.take_while(|_| one.entry_ids.is_empty());
                 one.entry_ids.iter().chain(unbound.map(|entry| &entry.id))
             });
             entries.map(move |entry| (entry, id))

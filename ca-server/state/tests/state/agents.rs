@@ -111,7 +111,7 @@ fn two_agents_that_race_for_one_token_get_one_winner() {
 }
 
 #[test]
-fn a_token_that_is_unknown_or_over_serves_nobody() {
+fn an_unknown_or_expired_token_is_refused() {
     let mut cluster = with_token(TOKEN);
     let unknown = join(&cluster, "unknown", "k");
     cluster.refuse(unidentified_actor(), attest(unknown), Refusal::TokenUnknown);
@@ -318,7 +318,7 @@ fn an_alias_is_made_when_the_token_is_consumed() {
 }
 
 #[test]
-fn machines_that_joined_with_one_name_are_namesakes_until_one_is_gone() {
+fn a_node_name_conflict_lasts_until_one_agent_is_gone() {
     let mut cluster = TestCluster::with_authorities();
     let agents = ["t1", "t2", "t3"].map(token_agent);
     for (text, name) in [("t1", "/node/a"), ("t2", "/node/a"), ("t3", "/node/c")] {
@@ -746,7 +746,7 @@ fn malformed_resumes_are_refused() {
 // ---- acknowledgements ------------------------------------------------------------
 
 #[test]
-fn the_key_and_svid_before_are_over_once_the_agent_was_seen_with_the_new_ones() {
+fn the_previous_key_and_svid_are_invalid_once_the_new_ones_are_used() {
     let mut cluster = TestCluster::with_authorities();
     let agent = "/spire/agent/test/a";
     let first = cluster.node(agent).current_serial;

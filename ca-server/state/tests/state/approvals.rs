@@ -236,7 +236,7 @@ fn an_approval_counts_only_by_a_person_with_an_old_right_and_a_new_sign_in() {
 
 /// After a change of provider, a person could be two: by the old session and by a new one.
 #[test]
-fn another_provider_knows_nobody_who_is_signed_in() {
+fn changing_the_provider_invalidates_sessions() {
     let mut place = Place::new(needs(1));
     let provider = |issuer: &str, place: &Place| {
         let mut settings = place.cluster.state.settings().unwrap().clone();
@@ -295,7 +295,7 @@ fn one_changed_byte_is_another_action() {
 }
 
 #[test]
-fn what_was_withdrawn_meanwhile_approves_nothing() {
+fn an_approval_is_void_once_its_approver_loses_access() {
     let mut place = Place::new(needs(2));
     place.ask(ALICE, 1, taint());
     place.approve(CAROL, 1);
@@ -387,7 +387,7 @@ fn withdrawing_from_one_party_never_waits() {
 }
 
 #[test]
-fn entries_wait_only_if_they_give_power() {
+fn only_privileged_entries_need_approval() {
     let mut place = Place::new(needs(1));
     let alice = place.actor(ALICE);
     let create = |entry: Entry| {
@@ -424,7 +424,7 @@ fn entries_wait_only_if_they_give_power() {
 
 /// A token or secret that hands on a role gives it, like a grant.
 #[test]
-fn what_leads_to_a_role_waits_too() {
+fn an_indirect_role_grant_needs_approval() {
     let mut place = Place::new(needs(1));
     let marked = Entry {
         admin: true,
@@ -529,7 +529,7 @@ fn an_svid_is_minted_once_for_one_approval() {
 }
 
 #[test]
-fn a_role_for_a_while_is_a_request_that_admins_approve() {
+fn a_temporary_role_needs_admin_approval() {
     let mut place = Place::new(needs(1));
     let wish = |place: &Place, who: u8, hours: i64| {
         let own = format!("spiffe:id:{}", spiffe_id_text(&operator_path(who)));

@@ -109,7 +109,7 @@ fn provider(place: &Place, issuer: &str) -> Body {
 }
 
 /// Returns a cluster in which each action of `allowed_actions` needs an approval and can succeed.
-fn furnished(format: u32) -> Place {
+fn cluster_requiring_approvals(format: u32) -> Place {
     let mut place = Place::in_format(format, needs(1));
     let ops = Entry {
         admin: true,
@@ -140,7 +140,7 @@ fn furnished(format: u32) -> Place {
 }
 
 /// Builds the command that carries out an allowed action. A new kind of action does not compile without one.
-fn carrying_out(action: &Allowed, cluster: &mut TestCluster) -> Body {
+fn command_for_action(action: &Allowed, cluster: &mut TestCluster) -> Body {
     match action {
         Allowed::Mint(_) => {
             let mut intent = cluster.mint_intent("/web");
@@ -215,7 +215,7 @@ fn using(place: &mut Place, action: &Allowed) -> (Actor, Body) {
         .cluster
         .state
         .actor_carrying_out(alice, action.clone());
-    (actor, carrying_out(action, &mut place.cluster))
+    (actor, command_for_action(action, &mut place.cluster))
 }
 
 fn assembled(leaves: impl IntoIterator<Item = Leaf>) -> Vec<Leaf> {
@@ -380,7 +380,7 @@ fn check_dry_run_input(place: &mut Place, request: u8, body: &Body) {
 #[test]
 fn a_dry_run_gets_the_input_of_the_live_policy_for_every_governed_command() {
     let mut covered = BTreeSet::new();
-    let mut place = furnished(FORMAT_GUARDS);
+    let mut place = cluster_requiring_approvals(FORMAT_GUARDS);
     set_policy(&mut place);
     prepare_governed_commands(&mut place.cluster);
     for (request, body) in (1..).zip(governed_commands(&place.cluster)) {
@@ -388,10 +388,10 @@ fn a_dry_run_gets_the_input_of_the_live_policy_for_every_governed_command() {
         covered.insert(command_name(&body));
     }
     for action in allowed_actions() {
-        let mut place = furnished(FORMAT_GUARDS);
+        let mut place = cluster_requiring_approvals(FORMAT_GUARDS);
         set_policy(&mut place);
         check_dry_run_input(&mut place, 1, &once(&action));
-        let command = carrying_out(&action, &mut place.cluster);
+        let command = command_for_action(&action, &mut place.cluster);
         covered.extend([command_name(&once(&action)), command_name(&command)]);
     }
     // There is no later format to raise to. The leaf has the action and the subject, and the command has nothing else.
@@ -410,7 +410,7 @@ fn a_dry_run_gets_the_input_of_the_live_policy_for_every_governed_command() {
 
 #[test]
 fn the_policy_sees_the_identities_and_secrets_that_a_change_leads_to() {
-    let mut place = furnished(FORMAT_GUARDS);
+    let mut place = cluster_requiring_approvals(FORMAT_GUARDS);
     place.cluster.accept(local_actor(), allow_secret());
     let alice = place.actor(ALICE);
     let below = ["/ops", "/payments/db"].map(spiffe_id_text);
@@ -438,7 +438,7 @@ fn the_policy_sees_the_identities_and_secrets_that_a_change_leads_to() {
 #[test]
 fn the_policy_governs_access_to_secrets_from_format_7() {
     for (format, refusal) in [(6, Refusal::Unspecified), (7, Refusal::Stale)] {
-        let mut place = furnished(format);
+        let mut place = cluster_requiring_approvals(format);
         set_policy(&mut place);
         let alice = place.actor(ALICE);
         assert!(
@@ -454,7 +454,7 @@ fn the_policy_governs_access_to_secrets_from_format_7() {
 
 #[test]
 fn approvers_read_and_sign_the_entry_before_and_after() {
-    let mut place = furnished(FORMAT_GUARDS);
+    let mut place = cluster_requiring_approvals(FORMAT_GUARDS);
     let changed = Entry {
         admin: true,
         expires_at_seconds: 2_051_222_400,
@@ -485,7 +485,7 @@ fn approvers_read_and_sign_the_entry_before_and_after() {
 
 #[test]
 fn a_request_from_before_the_upgrade_can_be_read_and_approved() {
-    let mut place = furnished(6);
+    let mut place = cluster_requiring_approvals(6);
     let marked = Entry {
         admin: true,
         dns_names: vec!["vault.example.org".into()],
@@ -533,7 +533,7 @@ fn the_log_has_the_whole_entry_however_large_it_is() {
 
 #[test]
 fn the_log_names_neither_an_unused_token_nor_a_user() {
-    let mut place = furnished(FORMAT_GUARDS);
+    let mut place = cluster_requiring_approvals(FORMAT_GUARDS);
     let body = token(&place.cluster, "s3cret", "/other");
     place.cluster.accept(local_actor(), body);
     let hinted = Entry {
@@ -704,7 +704,7 @@ fn a_batch_shares_one_budget_however_few_identities_it_finds() {
 
 #[test]
 fn the_log_has_the_fields_of_a_secret() {
-    let place = furnished(FORMAT_GUARDS);
+    let place = cluster_requiring_approvals(FORMAT_GUARDS);
     let mut logged = place.cluster.decoded_leaves().into_iter();
     let created = logged.find(|leaf| leaf.action == "secret.create").unwrap();
     assert_eq!(values_after(&created.change.unwrap(), "scope"), ["/"]);
@@ -734,7 +734,7 @@ const LOSSES: [fn(&mut Place) -> Body; 6] = [
 
 /// Returns a cluster in which Carol has approved Alice's request 1 with an authenticator.
 fn approved(format: u32, action: &Allowed) -> Place {
-    let mut place = furnished(format);
+    let mut place = cluster_requiring_approvals(format);
     let key = SoftwareAuthenticator::new(authenticators::page());
     place.ask(CAROL, 2, authenticators::add(CAROL, &key));
     place.approve(BOB, 2);
@@ -813,7 +813,7 @@ fn emergency(request: u8, action: Body) -> Body {
 #[test]
 fn emergencies_and_delays_have_no_approvals_to_lose() {
     let action = allowed_actions().remove(0);
-    let mut place = furnished(FORMAT_GUARDS);
+    let mut place = cluster_requiring_approvals(FORMAT_GUARDS);
     let alice = place.actor(ALICE);
     place.cluster.accept(alice, emergency(1, once(&action)));
     let (actor, body) = using(&mut place, &action);

@@ -102,7 +102,7 @@ fn changing() -> TestCluster {
 }
 
 #[test]
-fn every_server_believes_both_keys_before_any_shows_the_next_one() {
+fn every_server_trusts_both_keys_before_any_presents_the_next() {
     let mut cluster = changing();
     let pin = |cluster: &TestCluster| {
         cluster
@@ -149,7 +149,7 @@ fn every_server_believes_both_keys_before_any_shows_the_next_one() {
 }
 
 #[test]
-fn who_is_lost_holds_it_up_until_removed_and_nobody_joins_meanwhile() {
+fn a_lost_server_blocks_the_key_change_and_joins_until_removed() {
     let mut cluster = changing();
     let joins = Body::AdmitServer(AdmitServer {
         server: Some(server(0, "four")),

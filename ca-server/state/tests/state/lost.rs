@@ -94,7 +94,7 @@ fn judge(cluster: &TestCluster, svid: &AdoptAgent) -> UnknownAgentAction {
 }
 
 /// Neither stops anything nor comes back.
-fn stays_out(cluster: &mut TestCluster, svid: &AdoptAgent) {
+fn assert_not_readmitted(cluster: &mut TestCluster, svid: &AdoptAgent) {
     assert_eq!(judge(cluster, svid), UnknownAgentAction::Refuse);
     let bodies = [hold(svid), Body::AdoptAgent(svid.clone())];
     for body in bodies {
@@ -112,10 +112,10 @@ fn an_evicted_agent_whose_svid_has_expired_neither_stops_issuing_nor_returns() {
     assert!(!cluster.state.was_evicted(&test_spiffe_id(AGENT)));
     evict(&mut cluster, AGENT);
     assert!(cluster.state.was_evicted(&test_spiffe_id(AGENT)));
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
     cluster.sleep(2 * HOUR);
     cluster.accept(server_actor(1), Body::PruneExpired(PruneExpired {}));
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
 
     // Issuance is on hold for another reason, and the operator confirms a restore.
     let proof = lost(&cluster, OTHER, 0x44);
@@ -127,14 +127,14 @@ fn an_evicted_agent_whose_svid_has_expired_neither_stops_issuing_nor_returns() {
     );
     let now = cluster.now;
     begin_epoch(&mut cluster, now, &[]);
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
     assert_eq!(judge(&cluster, &proof), UnknownAgentAction::Readmit);
     cluster.accept(server_actor(1), Body::AdoptAgent(proof));
 
     // Another restore, from a copy of this state.
     cluster.state = State::decode(&cluster.state.encode()).unwrap();
     begin_epoch(&mut cluster, now, &[]);
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn an_agent_that_was_evicted_right_before_the_back_up_does_not_return() {
     cluster.sleep(2 * HOUR);
     begin_epoch(&mut cluster, known_until, &[]);
     cluster.accept(server_actor(1), Body::PruneExpired(PruneExpired {}));
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
 }
 
 #[test]
@@ -163,9 +163,9 @@ fn a_banned_agent_proves_nothing_even_if_a_clock_was_ahead() {
     };
     let agent_id = spiffe_id_text(AGENT);
     cluster.accept(local_actor(), Body::BanAgent(BanAgent { agent_id }));
-    stays_out(&mut cluster, &ahead);
+    assert_not_readmitted(&mut cluster, &ahead);
     cluster.sleep(2 * HOUR);
-    stays_out(&mut cluster, &ahead);
+    assert_not_readmitted(&mut cluster, &ahead);
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn an_agent_that_attested_again_after_its_eviction_returns_with_its_new_svid_onl
     let new = lost(&cluster, AGENT, 0x44);
     cluster.sleep(2 * HOUR);
     begin_epoch(&mut cluster, known_until, &[]);
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
     assert_eq!(judge(&cluster, &new), UnknownAgentAction::Readmit);
     cluster.accept(server_actor(1), Body::AdoptAgent(new));
 
@@ -190,27 +190,27 @@ fn an_agent_that_attested_again_after_its_eviction_returns_with_its_new_svid_onl
     let attest = cluster.attest(AGENT, &[], "new key");
     cluster.accept(unidentified_actor(), Body::AttestNode(attest));
     assert!(!cluster.state.was_evicted(&test_spiffe_id(AGENT)));
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
     let now = cluster.now;
     begin_epoch(&mut cluster, now, &[]);
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
 }
 
 #[test]
-fn who_was_denied_by_one_restore_stays_out_after_the_next() {
+fn an_agent_denied_by_one_restore_stays_denied_after_the_next() {
     let mut cluster = cluster();
     cluster.sleep(HOUR);
     let denied = lost(&cluster, OTHER, 0x44);
     cluster.sleep(MINUTE);
     let now = cluster.now;
     begin_epoch(&mut cluster, now - HOUR, &[OTHER]);
-    stays_out(&mut cluster, &denied);
+    assert_not_readmitted(&mut cluster, &denied);
     begin_epoch(&mut cluster, now, &[]);
-    stays_out(&mut cluster, &denied);
+    assert_not_readmitted(&mut cluster, &denied);
 }
 
 #[test]
-fn what_was_lost_still_holds_issuing() {
+fn an_svid_from_lost_history_still_holds_issuance() {
     let mut cluster = cluster();
     cluster.sleep(20 * MINUTE);
     let (known, unknown) = (lost(&cluster, AGENT, 0x44), lost(&cluster, OTHER, 0x45));
@@ -221,7 +221,7 @@ fn what_was_lost_still_holds_issuing() {
     // The state knows the last SVID of an agent that has a record. Any other agent may have been
     // pruned completely.
     cluster.sleep(2 * HOUR);
-    stays_out(&mut cluster, &unknown);
+    assert_not_readmitted(&mut cluster, &unknown);
     assert_eq!(judge(&cluster, &known), UnknownAgentAction::HoldIssuance);
     cluster.accept(server_actor(1), hold(&known));
 }
@@ -253,7 +253,7 @@ fn agents_that_were_evicted_before_the_upgrade_stay_out_as_well() {
         ..lost(&restored, OTHER, 0x44)
     };
     begin_epoch(&mut restored, known_until, &[]);
-    stays_out(&mut restored, &old);
+    assert_not_readmitted(&mut restored, &old);
     assert_eq!(
         judge(&restored, &attested_since),
         UnknownAgentAction::Readmit
@@ -266,7 +266,7 @@ fn agents_that_were_evicted_before_the_upgrade_stay_out_as_well() {
     confirmed.accept(server_actor(1), hold(&attested_since));
     let now = confirmed.now;
     begin_epoch(&mut confirmed, now, &[]);
-    stays_out(&mut confirmed, &old);
+    assert_not_readmitted(&mut confirmed, &old);
     assert_eq!(
         judge(&confirmed, &attested_since),
         UnknownAgentAction::Readmit
@@ -292,7 +292,7 @@ fn evictions_are_forgotten_when_nobody_could_return_any_more_and_there_are_only_
     assert_eq!(remembered(&cluster), 0);
     let now = cluster.now;
     begin_epoch(&mut cluster, now, &[]);
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
 
     let mut cluster = self::cluster();
     let old = svid(&cluster, AGENT);
@@ -311,7 +311,7 @@ fn evictions_are_forgotten_when_nobody_could_return_any_more_and_there_are_only_
     assert_eq!(remembered(&cluster), EVICTIONS_MAX);
     cluster.sleep(HOUR);
     cluster.accept(server_actor(1), Body::PruneExpired(PruneExpired {}));
-    stays_out(&mut cluster, &old);
+    assert_not_readmitted(&mut cluster, &old);
 }
 
 #[test]
@@ -346,13 +346,13 @@ fn evictions_before_and_under_a_wrong_clock_survive_the_reset() {
     evict(&mut cluster, OTHER);
     reset_time(&mut cluster);
     assert_eq!(judge(&cluster, &old), UnknownAgentAction::Refuse);
-    stays_out(&mut cluster, &future);
+    assert_not_readmitted(&mut cluster, &future);
     cluster.now = future.issued_at_ms;
     cluster.accept(
         current_server(&cluster),
         Body::PruneExpired(PruneExpired {}),
     );
-    stays_out(&mut cluster, &future);
+    assert_not_readmitted(&mut cluster, &future);
 }
 
 #[test]

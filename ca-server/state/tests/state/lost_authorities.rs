@@ -47,7 +47,7 @@ fn adopt(authorities: &[Authority]) -> Body {
 }
 
 #[test]
-fn they_are_believed_until_what_they_signed_has_expired_and_sign_nothing() {
+fn lost_authorities_are_trusted_until_their_svids_expire_and_sign_nothing() {
     let (mut cluster, lost) = restored(FORMAT_NEWEST, &[]);
     let before = cluster.state.bundle_sequence();
     cluster.accept(server_actor(1), adopt(&lost));
@@ -71,7 +71,7 @@ fn they_are_believed_until_what_they_signed_has_expired_and_sign_nothing() {
 }
 
 #[test]
-fn one_that_was_revoked_in_the_lost_time_stays_away() {
+fn an_authority_revoked_in_the_lost_period_is_not_adopted() {
     let (mut cluster, lost) = restored(FORMAT_NEWEST, &["x1"]);
     cluster.accept(server_actor(1), adopt(&lost));
     assert!(cluster.state.authority("x1").is_none());

@@ -687,19 +687,19 @@ struct Observer {
     authority_states: BTreeMap<String, AuthorityState>,
     node_ids: BTreeSet<u64>,
     checkpoint: u64,
-    books: Books,
+    access_model: AccessModel,
 }
 
 /// Who has which role, as an outsider keeps it.
 #[derive(Default)]
-struct Books {
+struct AccessModel {
     grants: BTreeMap<String, Grant>,
     /// Groups that the last sign-in showed, and the end of the session.
     sessions: BTreeMap<String, (Vec<Selector>, i64)>,
     suspended: BTreeSet<String>,
 }
 
-impl Books {
+impl AccessModel {
     fn note(&mut self, body: &Body) {
         match body {
             Body::PutGrant(body) => {
@@ -741,7 +741,7 @@ impl Books {
 }
 
 /// Whether a SPIFFE ID is within a scope, determined by splitting the string.
-fn lies_in(scope: &str, id: &str) -> bool {
+fn is_within_scope(scope: &str, id: &str) -> bool {
     let path = id.trim_start_matches("spiffe://example.org/");
     let (first, _) = path.split_once('/').unwrap_or((path, ""));
     scope == "/" || scope.trim_start_matches('/') == first
@@ -980,7 +980,7 @@ impl Observer {
         let actor = actor.unwrap_or_default();
         let accepted = applied.result.refusal() == Refusal::Unspecified;
         if actor.kind() == Kind::Operator && accepted {
-            let roles = self.books.roles(&actor.spiffe_id, command.time_ms);
+            let roles = self.access_model.roles(&actor.spiffe_id, command.time_ms);
             let is = |wanted: &[Role]| roles.iter().any(|(role, _)| wanted.contains(role));
             match body {
                 Body::CreateEntries(_) | Body::UpdateEntries(_) | Body::DeleteEntries(_) => {
@@ -997,7 +997,7 @@ impl Observer {
                     let alias = &body.token.as_ref().unwrap().alias_spiffe_id;
                     let may = |(role, scope): &(Role, &str)| match role {
                         Role::Admin => true,
-                        Role::Tenant => !alias.is_empty() && lies_in(scope, alias),
+                        Role::Tenant => !alias.is_empty() && is_within_scope(scope, alias),
                         _ => false,
                     };
                     assert!(roles.iter().any(may), "{roles:?}: {alias}");
@@ -1012,7 +1012,7 @@ impl Observer {
             }
         }
         if accepted {
-            self.books.note(body);
+            self.access_model.note(body);
         }
     }
 
@@ -1064,7 +1064,8 @@ impl Observer {
 /// Whether any of `roles` authorizes this command on the entry.
 fn may_change(roles: &[(Role, &str)], body: &Body, entry: &Entry) -> bool {
     let may = |(role, scope): &(Role, &str)| {
-        let inside = lies_in(scope, &entry.spiffe_id) && lies_in(scope, &entry.parent_id);
+        let inside =
+            is_within_scope(scope, &entry.spiffe_id) && is_within_scope(scope, &entry.parent_id);
         match (role, body) {
             (Role::Admin, _) | (Role::Security, Body::DeleteEntries(_)) => true,
             (Role::Tenant, _) => inside,
@@ -1099,7 +1100,7 @@ fn play(actions: &[Action]) -> (World, Vec<(u64, Command)>, Vec<ApplyOutcome>) {
         observer.frontier.push(leaf_hash(leaf));
     }
     let first = grant(0, &["group:0"], Role::Admin, "/");
-    observer.books.grants.insert(first.id.clone(), first);
+    observer.access_model.grants.insert(first.id.clone(), first);
     let (mut commands, mut outcomes) = (Vec::new(), Vec::new());
     for (serial, action) in actions.iter().enumerate() {
         let Some(command) = world.command(action, serial as u64) else {

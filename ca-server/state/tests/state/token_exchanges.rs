@@ -139,7 +139,7 @@ fn a_token_counts_once_for_one_key() {
 }
 
 #[test]
-fn what_a_token_gives_is_of_its_entry_its_key_and_short() {
+fn an_exchanged_svid_is_short_lived_and_bound_to_its_entry_and_key() {
     let mut cluster = cluster();
     let body = exchange(&cluster, "token");
     assert_eq!(apply(&mut cluster, body).refusal(), Refusal::Unspecified);
@@ -167,7 +167,7 @@ fn what_a_token_gives_is_of_its_entry_its_key_and_short() {
 }
 
 #[test]
-fn only_tokens_count_that_an_entry_is_for() {
+fn only_tokens_that_match_an_entry_are_accepted() {
     let mut cluster = cluster();
     let good = exchange(&cluster, "token");
     let changed = |change: fn(&mut ExchangeToken)| {

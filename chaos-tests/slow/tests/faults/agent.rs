@@ -44,7 +44,7 @@ fn outlives_its_identity(cluster: &DaemonCluster) {
 }
 
 /// Whoever is entitled from now on is served, and nothing was broken.
-fn is_well(cluster: &mut DaemonCluster) {
+fn assert_healthy(cluster: &mut DaemonCluster) {
     let entry = wait::wait_until("an entry is made", WAIT_MAX, || {
         cluster.create_own_entry(None)
     });
@@ -62,7 +62,7 @@ fn an_agent_whose_disk_is_full_keeps_its_identity_and_serves() {
     begins(&mut cluster);
     disk.fill();
     outlives_its_identity(&cluster);
-    is_well(&mut cluster);
+    assert_healthy(&mut cluster);
     let begin = Instant::now();
     cluster.kill(AGENT);
     cluster.start(AGENT);
@@ -71,7 +71,7 @@ fn an_agent_whose_disk_is_full_keeps_its_identity_and_serves() {
         "the agent serves {:.1?} after a start on a full disk",
         begin.elapsed()
     );
-    is_well(&mut cluster);
+    assert_healthy(&mut cluster);
     disk.free_blocks();
     let cache = disk.root().join("data").join("cache.sealed");
     wait::wait_until("the cache is written", WAIT_MAX, || {
@@ -84,7 +84,7 @@ fn an_agent_whose_disk_is_full_keeps_its_identity_and_serves() {
         cluster.fetch_svids().ok()
     });
     cluster.start(SERVER);
-    is_well(&mut cluster);
+    assert_healthy(&mut cluster);
 }
 
 #[test]
@@ -97,14 +97,14 @@ fn an_agent_whose_syncs_fail_keeps_its_identity_and_serves() {
     begins(&mut cluster);
     syncs.fail_all_syncs(cluster.pid(AGENT));
     outlives_its_identity(&cluster);
-    is_well(&mut cluster);
+    assert_healthy(&mut cluster);
     cluster.kill(AGENT);
     cluster.start(AGENT);
-    is_well(&mut cluster);
+    assert_healthy(&mut cluster);
 }
 
 #[test]
-fn an_agent_whose_clock_jumps_is_well_when_it_is_right_again() {
+fn an_agent_recovers_once_its_clock_is_corrected() {
     let folder = tempfile::tempdir().unwrap();
     let clock = require(FakeClock::create(folder.path()));
     let mut cluster = cluster(WRONG * 10);
@@ -122,7 +122,7 @@ fn an_agent_whose_clock_jumps_is_well_when_it_is_right_again() {
             "the agent serves {:.1?} after its clock was {by} s off",
             begin.elapsed()
         );
-        is_well(&mut cluster);
+        assert_healthy(&mut cluster);
         assert!(cluster.is_running(AGENT), "{}", cluster.log_of(AGENT));
     }
 }

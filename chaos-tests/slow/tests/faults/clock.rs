@@ -68,7 +68,7 @@ impl Clocks {
     }
 
     /// Waits until a server sees its clock like this.
-    fn sees_its_clock(&self, server: &str, as_what: &str) {
+    fn wait_for_clock_status(&self, server: &str, as_what: &str) {
         wait::wait_until("a server judges its clock", WAIT_MAX, || {
             let status = self
                 .cluster
@@ -79,11 +79,11 @@ impl Clocks {
 }
 
 /// One server's clock jumps: it signs nothing and proposes nothing; the others go on.
-fn a_server_jumps(site: &mut Clocks, victim: &'static str, by: i64) {
+fn step_server_clock(site: &mut Clocks, victim: &'static str, by: i64) {
     let begin = Instant::now();
     let others: Vec<&str> = SERVERS.into_iter().filter(|name| *name != victim).collect();
     site.clocks[victim].set_offset(by);
-    site.sees_its_clock(victim, "skewed");
+    site.wait_for_clock_status(victim, "skewed");
     let successor = site.cluster.wait_for_leader(&others);
     for server in &others {
         site.cluster.wait_until_issuing(Some(server));
@@ -97,7 +97,7 @@ fn a_server_jumps(site: &mut Clocks, victim: &'static str, by: i64) {
     assert_eq!(wrong["fix"], "timedatectl set-ntp true");
     // Simulate the effect of the advised command.
     site.clocks[victim].set_offset(0);
-    site.sees_its_clock(victim, "good");
+    site.wait_for_clock_status(victim, "good");
     assert_eq!(site.clock_finding(victim)["severity"], "ok");
     site.cluster.check_guarantees(&SERVERS);
     eprintln!(
@@ -126,8 +126,8 @@ fn a_server_whose_clock_jumps_takes_no_part_until_it_is_right() {
         let leader = site.cluster.wait_for_leader(&SERVERS);
         let (leaders, followers): (Vec<_>, Vec<_>) =
             SERVERS.into_iter().partition(|name| *name == leader);
-        a_server_jumps(&mut site, leaders[0], by);
-        a_server_jumps(&mut site, followers[0], by);
+        step_server_clock(&mut site, leaders[0], by);
+        step_server_clock(&mut site, followers[0], by);
     }
     no_leaf_bears_a_wrong_time(&site, since);
 }

@@ -47,7 +47,7 @@ impl Site {
     }
 
     /// Those who still have each other take changes and sign. Returns the last change.
-    fn goes_on(&mut self, majority: &[&str], mut told: impl FnMut(&str)) -> String {
+    fn assert_majority_serves(&mut self, majority: &[&str], mut told: impl FnMut(&str)) -> String {
         let mut newest = String::new();
         for server in majority {
             self.cluster.wait_until_issuing(Some(server));
@@ -72,10 +72,10 @@ impl Site {
     fn heals(&mut self, fault: &str, begin: Instant) {
         let dropped = self.network.heal();
         assert!(dropped > 0, "{fault}: no packet was lost");
-        self.is_well(fault, begin);
+        self.assert_healthy(fault, begin);
     }
 
-    fn is_well(&mut self, fault: &str, begin: Instant) {
+    fn assert_healthy(&mut self, fault: &str, begin: Instant) {
         let healed = Instant::now();
         self.cluster.check_guarantees(&SERVERS);
         let (lasted, took) = (healed - begin, healed.elapsed());
@@ -94,7 +94,7 @@ fn the_leader_is_cut_off(
     let (leader, others) = site.roles();
     let doubter = site.cluster.fresh_reader(leader).start_checking();
     cut(&site.network, leader, others);
-    let newest = site.goes_on(&others, |newest| doubter.add_acknowledged(newest));
+    let newest = site.assert_majority_serves(&others, |newest| doubter.add_acknowledged(newest));
     let successor = site.cluster.wait_for_leader(&others);
     assert_ne!(successor, leader);
     let read = site.cluster.fresh_reader(leader).read(&newest);
@@ -114,7 +114,7 @@ fn two_servers_lose_each_other(site: &mut Site) {
     let (leader, [other, between]) = site.roles();
     site.network.separate(&[(leader, other)]);
     while begin.elapsed() < LONG {
-        site.goes_on(&[between], |_| {});
+        site.assert_majority_serves(&[between], |_| {});
     }
     site.heals("leader and one follower parted", begin);
 }
@@ -126,7 +126,7 @@ fn packets_get_lost(site: &mut Site) {
         site.network.drop_packets(host, PacketLoss::Percent(LOST));
     }
     while begin.elapsed() < LONG {
-        site.goes_on(&SERVERS, |_| {});
+        site.assert_majority_serves(&SERVERS, |_| {});
     }
     site.heals("packets lost everywhere", begin);
 }
@@ -144,11 +144,11 @@ fn the_agent_is_unplugged(site: &mut Site) {
     let entry = site.cluster.create_own_entry(None).unwrap();
     site.network.heal();
     site.cluster.wait_until_entry_served(&entry);
-    site.is_well("the agent unplugged", begin);
+    site.assert_healthy("the agent unplugged", begin);
 }
 
 #[test]
-fn machines_whose_packets_are_lost_keep_every_promise() {
+fn guarantees_hold_under_packet_loss() {
     let hosts: Vec<&str> = SERVERS.into_iter().chain([AGENT]).collect();
     let network = require(NamespaceNetwork::create(&hosts));
     let mut site = Site::found(network);

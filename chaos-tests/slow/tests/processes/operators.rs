@@ -554,7 +554,7 @@ fn headed(dev: &DevCluster, arguments: &[&str]) {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_ends_a_command_quietly() {
+fn a_closed_pipe_ends_a_command_quietly() {
     // Nothing is issued or changed meanwhile that could make a command write again.
     let dev = DevCluster::start(&["--x509-ttl", "1h"]);
     for format in ["table", "json", "yaml"] {

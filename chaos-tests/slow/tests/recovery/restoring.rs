@@ -54,7 +54,7 @@ fn renews(cluster: &DaemonCluster) {
 }
 
 /// Waits until the workload gets an SVID that is newer than all it has.
-fn serves_anew(cluster: &DaemonCluster) {
+fn wait_for_new_svid(cluster: &DaemonCluster) {
     let before = cluster.collected_svids().len();
     wait::wait_until("the workload gets another SVID", WAIT_MAX, || {
         (cluster.collected_svids().len() > before).then_some(())
@@ -197,7 +197,7 @@ fn a_cluster_that_lost_everything_is_restored_and_its_agents_return_without_a_to
     let said = refused(&restore, &directory);
     assert!(said.contains("MM-3555"), "there is a server now: {said}");
     cluster.start("server-1");
-    serves_anew(&cluster);
+    wait_for_new_svid(&cluster);
     renews(&cluster);
     assert!(cluster.is_running("agent"));
     let entries = cluster.run_json_until_success(Some("server-1"), &["entry", "list"]);
@@ -588,7 +588,7 @@ fn servers_that_are_behind_their_agents_issue_nothing_until_that_is_confirmed() 
         &["cluster", "confirm-restore", "--accept-lost-denials"],
         &directory,
     );
-    serves_anew(&cluster);
+    wait_for_new_svid(&cluster);
     renews(&cluster);
     assert!(cluster.is_running("agent"));
 
@@ -627,7 +627,7 @@ fn a_server_that_is_left_alone_goes_on_as_a_cluster_of_its_own() {
     let report = run(&recover, &directory);
     assert_eq!(report["epoch"], 2);
     cluster.start("server-2");
-    serves_anew(&cluster);
+    wait_for_new_svid(&cluster);
     renews(&cluster);
     assert!(cluster.is_running("agent"));
     let status = cluster.run_json_until_success(Some("server-2"), &["cluster", "status"]);
@@ -762,7 +762,7 @@ fn no_workload_notices_a_restore_from_before_the_last_authority() {
 }
 
 #[test]
-fn nor_does_one_when_the_authority_of_the_back_up_was_revoked_since() {
+fn no_workload_notices_a_restore_of_a_backup_whose_authority_was_revoked() {
     restores_from_before_the_last_authority(true);
 }
 
@@ -804,7 +804,7 @@ fn a_machine_that_cannot_return_gets_its_name_back_by_what_its_agent_suggests() 
     let more = ["--config", &config, "--accept-lost-denials", "--pin", pin];
     site.json("a", &[&restore[..], &more].concat());
     site.json("a", &["init", "--dir", &site.folder("a")]);
-    let suggested = way_back(&site);
+    let suggested = suggested_rejoin_command(&site);
     let words: Vec<&str> = suggested.split(' ').collect();
     let token = site.json("a", &words);
     site.paste("node", token["command"].as_str().unwrap());
@@ -813,7 +813,7 @@ fn a_machine_that_cannot_return_gets_its_name_back_by_what_its_agent_suggests() 
 }
 
 /// The command that the agent of a node suggests, which no server accepts. It is stopped then.
-fn way_back(site: &SetupFolder) -> String {
+fn suggested_rejoin_command(site: &SetupFolder) -> String {
     let node = site.path().join("node");
     let log = node.join("refused.log");
     let said = std::fs::File::create(&log).unwrap();

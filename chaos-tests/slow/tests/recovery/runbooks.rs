@@ -58,7 +58,7 @@ struct Operator {
     /// The output of the last token command.
     invitation: String,
     /// The values of the runbook's placeholders in this scenario.
-    stands_for: BTreeMap<String, String>,
+    placeholder_values: BTreeMap<String, String>,
 }
 
 impl Operator {
@@ -66,7 +66,7 @@ impl Operator {
         Self {
             cluster: init_cluster::start_cluster(&SERVERS),
             invitation: String::new(),
-            stands_for: BTreeMap::new(),
+            placeholder_values: BTreeMap::new(),
         }
     }
 
@@ -81,7 +81,7 @@ impl Operator {
     }
 
     /// Substitutes this server's values into `text`.
-    fn meant(&self, text: &str, server: &str) -> String {
+    fn substitute_placeholders(&self, text: &str, server: &str) -> String {
         let own = [
             ("/etc/mintmark/server.toml", self.config(server)),
             ("/var/lib/mintmark/data", self.path("data", server)),
@@ -90,7 +90,7 @@ impl Operator {
         let text = own.iter().fold(text.to_owned(), |text, (from, to)| {
             text.replace(from, to.to_str().unwrap())
         });
-        let all = self.stands_for.iter();
+        let all = self.placeholder_values.iter();
         all.fold(text, |text, (from, to)| text.replace(from, to))
     }
 
@@ -142,7 +142,7 @@ impl Operator {
     /// Retries a command until a server responds. A server may have just started, or may not have
     /// noticed a recent fix yet.
     fn types(&mut self, text: &str, server: &str) {
-        let text = self.meant(text, server);
+        let text = self.substitute_placeholders(text, server);
         let output = wait::wait_until(&text, WAIT_MAX, || {
             let output = self.shell(&text, server);
             let is_late = matches!(output.status.code(), Some(5 | 8));
@@ -173,7 +173,7 @@ impl Operator {
 
     /// Waits until `doctor` on this server has a finding, and returns its advice.
     fn advice(&self, id: &str, server: &str) -> String {
-        let doctor = self.meant(
+        let doctor = self.substitute_placeholders(
             "mintmark doctor --config /etc/mintmark/server.toml -o json",
             server,
         );
@@ -186,7 +186,7 @@ impl Operator {
     }
 
     /// Waits until so many members vote, all of them answer, and the workload is served.
-    fn ends_well(&mut self, server: &str, voters: usize) {
+    fn wait_until_recovered(&mut self, server: &str, voters: usize) {
         wait::wait_until("all members answer", WAIT_MAX, || {
             let status = self
                 .cluster
@@ -220,7 +220,7 @@ impl Drop for Operator {
 fn a_server_is_replaced() {
     let mut operator = Operator::new();
     operator.follow("replace-a-server.md");
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_lost_disk_is_replaced() {
     operator.cluster.kill("server-3");
     std::fs::remove_dir_all(operator.path("data", "server-3")).unwrap();
     operator.follow("lost-disk.md");
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn a_first_server_that_lost_its_disk_creates_no_second_ca_unnoticed() {
     const RUN: &str = "timeout 30 mintmark server run --config /etc/mintmark/server.toml";
     const INIT: &str = "timeout 30 mintmark init --foreground --dir server-1";
     let refuses = |operator: &Operator, line: &str| {
-        let output = operator.shell(&operator.meant(line, FIRST), FIRST);
+        let output = operator.shell(&operator.substitute_placeholders(line, FIRST), FIRST);
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(
             !output.status.success() && said.contains("MM-1015"),
@@ -278,7 +278,7 @@ fn a_first_server_that_lost_its_disk_creates_no_second_ca_unnoticed() {
         };
         operator.does(&line.text.replace("remove 3", "remove 1"), server);
     }
-    operator.ends_well("server-2", 3);
+    operator.wait_until_recovered("server-2", 3);
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn recover_from_a_reverted_leader(lost_commands: &[&str], reporting: &[&str]) {
     assert!(!operator.shell(mint, "server-1").status.success());
     operator.follow("reverted-disk.md");
     operator.follow("split-cluster.md");
-    operator.ends_well("server-2", 3);
+    operator.wait_until_recovered("server-2", 3);
     operator.types(&format!("mintmark entry show {entry}"), "server-2");
 }
 
@@ -345,7 +345,7 @@ fn a_lost_majority_is_given_up() {
         operator.cluster.kill(server);
     }
     operator.follow("lost-majority.md");
-    operator.ends_well("server-2", 1);
+    operator.wait_until_recovered("server-2", 1);
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn servers_that_were_given_up_and_return_are_found_by_both_sides_and_join_again(
         operator.cluster.kill(server);
     }
     operator.follow("lost-majority.md");
-    operator.ends_well("server-2", 1);
+    operator.wait_until_recovered("server-2", 1);
     for server in ["server-1", "server-3"] {
         operator.cluster.start(server);
     }
@@ -377,7 +377,7 @@ fn servers_that_were_given_up_and_return_are_found_by_both_sides_and_join_again(
         assert!(operator.cluster.log_of(server).contains("two clusters"));
     }
     operator.follow("split-cluster.md");
-    operator.ends_well("server-2", 3);
+    operator.wait_until_recovered("server-2", 3);
 }
 
 /// Restarts these daemons with their clocks ahead until they have issued an SVID, and then with the correct time.
@@ -411,7 +411,7 @@ fn the_time_of_three_servers_is_reset_and_a_token_node_returns() {
     let mut operator = Operator::new();
     run_ahead(&mut operator.cluster, &SERVERS, 365 * 24);
     operator.follow("wrong-clock.md");
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
     let entry = operator.cluster.create_own_entry(None).unwrap();
     operator.cluster.wait_until_entry_served(&entry);
 }
@@ -445,7 +445,7 @@ fn backs_up(operator: &mut Operator) {
         .cluster
         .run_json_until_success(None, &["cluster", "status"]);
     let pin = status["trust_domain_key_pin"].as_str().unwrap().to_owned();
-    operator.stands_for.insert("PIN".to_owned(), pin);
+    operator.placeholder_values.insert("PIN".to_owned(), pin);
 }
 
 #[test]
@@ -461,7 +461,7 @@ fn a_mistaken_deletion_is_undone() {
         operator.types(&line, "server-1");
     }
     operator.cluster.wait_until_entry_served(&entry);
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
 }
 
 #[test]
@@ -477,10 +477,10 @@ fn a_cluster_is_restored() {
     }
     // The copy of the log is one that lay on another machine.
     operator
-        .stands_for
+        .placeholder_values
         .insert("audit.jsonl".to_owned(), "copy.jsonl".to_owned());
     operator.follow("restore.md");
-    operator.ends_well("server-1", 1);
+    operator.wait_until_recovered("server-1", 1);
 }
 
 #[test]
@@ -490,7 +490,7 @@ fn all_servers_move() {
     let ip = |address: &str| address.rsplit_once(':').unwrap().0.to_owned();
     for (number, server) in (1..).zip(&servers) {
         let new = ip(&free_address::free_address().to_string());
-        let all = &mut operator.stands_for;
+        let all = &mut operator.placeholder_values;
         if number == 1 {
             all.insert("OLD_ADDRESS_OF_CA1".to_owned(), ip(&server.api));
             all.insert("NEW_ADDRESS_OF_CA1".to_owned(), new.clone());
@@ -508,7 +508,7 @@ fn all_servers_move() {
             operator.does(&own, &server);
         }
     }
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
 }
 
 #[test]
@@ -550,14 +550,14 @@ fn a_full_disk_gets_room() {
         .cluster
         .set_environment("server-3", DaemonEnvironment::default());
     operator.follow("full-disk.md");
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
 }
 
 #[test]
 fn a_machine_restarts() {
     let mut operator = Operator::new();
     operator.follow("maintenance.md");
-    operator.ends_well("server-3", 3);
+    operator.wait_until_recovered("server-3", 3);
 }
 
 #[test]
@@ -614,7 +614,7 @@ fn a_cluster_gets_new_keys_after_a_compromise() {
     for server in ["server-2", "server-1"] {
         operator.stops(server);
         operator.cluster.start(server);
-        operator.ends_well(server, 2);
+        operator.wait_until_recovered(server, 2);
     }
     // The agent's configuration pins the old key, which is reported as outdated.
     assert_eq!(

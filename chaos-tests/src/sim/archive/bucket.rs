@@ -147,7 +147,7 @@ async fn handle(State(bucket): State<Arc<Bucket>>, request: Parts, body: Bytes) 
 
 impl Contents {
     fn respond(&mut self, request: &Parts, body: &[u8]) -> Response {
-        if self.suffers(ArchiveFault::Down) {
+        if self.trigger_fault(ArchiveFault::Down) {
             return error(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable");
         }
         let Some(path) = request.uri.path()[1..].strip_prefix(BUCKET_NAME) else {
@@ -185,10 +185,10 @@ impl Contents {
         if exists && self.is_write_once {
             return error(StatusCode::FORBIDDEN, "AccessDenied");
         }
-        if self.suffers(ArchiveFault::Full) {
+        if self.trigger_fault(ArchiveFault::Full) {
             return error(StatusCode::INSUFFICIENT_STORAGE, "StorageFull");
         }
-        if !self.suffers(ArchiveFault::DropsWrites) {
+        if !self.trigger_fault(ArchiveFault::DropsWrites) {
             self.objects.insert(path.to_owned(), body.to_vec());
         }
         (StatusCode::OK, Vec::new())
@@ -215,7 +215,7 @@ impl Contents {
     }
 
     /// Returns true if the fault is active, and counts its effect.
-    fn suffers(&mut self, fault: ArchiveFault) -> bool {
+    fn trigger_fault(&mut self, fault: ArchiveFault) -> bool {
         let is_active = self.faults.contains(&fault);
         self.effects.extend(is_active.then_some(fault));
         is_active

@@ -22,14 +22,14 @@ pub(super) fn extend_shape(shape: &mut RunParameters) {
 pub(super) fn extend_chaos(
     shape: &RunParameters,
     faults: &mut Vec<PlannedFault>,
-    deeds: &mut Vec<(Duration, u32, OperatorAction)>,
+    planned_actions: &mut Vec<(Duration, u32, OperatorAction)>,
 ) {
     if !shape.post_quantum {
         return;
     }
-    for (_, _, deed) in deeds.iter_mut() {
+    for (_, _, action) in planned_actions.iter_mut() {
         if let OperatorAction::CreateEntry { user, .. } | OperatorAction::CreateKeyed { user, .. } =
-            deed
+            action
         {
             *user = 0;
         }
@@ -46,7 +46,7 @@ pub(super) fn extend_chaos(
             },
         });
         for _ in 0..draws.gen_range(1..8) {
-            deeds.push((
+            planned_actions.push((
                 at,
                 draws.gen_range(1..=shape.servers),
                 OperatorAction::Migrate(mode),
@@ -60,5 +60,5 @@ pub(super) fn extend_chaos(
         };
     }
     faults.sort_by_key(|planned| planned.at);
-    deeds.sort_by_key(|(at, _, _)| *at);
+    planned_actions.sort_by_key(|(at, _, _)| *at);
 }

@@ -39,9 +39,9 @@ pub fn person_machine(number: u32) -> String {
 
 /// Plans the operators' actions, and the changes to their roles.
 pub fn role_actions(shape: &RunParameters) -> Vec<(Duration, u32, OperatorAction)> {
-    let mut deeds = Vec::new();
+    let mut planned_actions = Vec::new();
     if shape.people == 0 {
-        return deeds;
+        return planned_actions;
     }
     let mut draws = draws(shape.seed.rotate_left(8));
     let mut grants = 0..;
@@ -78,17 +78,17 @@ pub fn role_actions(shape: &RunParameters) -> Vec<(Duration, u32, OperatorAction
         if let Some(RoleChange::Grant { to, scope, .. }) = &ruling {
             last.insert(to.clone(), scope);
         }
-        let deed = ruling.map_or_else(
+        let action = ruling.map_or_else(
             || OperatorAction::Try {
                 who,
                 trial: trial(shape, team, &mut workloads, &mut draws),
             },
             OperatorAction::Rule,
         );
-        deeds.push((at, draws.gen_range(1..=shape.servers), deed));
+        planned_actions.push((at, draws.gen_range(1..=shape.servers), action));
         at += Duration::from_millis(draws.gen_range(GAP_MS));
     }
-    deeds
+    planned_actions
 }
 
 fn granted(number: u32, to: String, role: Role, team: &'static str) -> RoleChange {

@@ -34,7 +34,7 @@ pub(super) struct Life {
     draws: SmallRng,
     /// Each machine's disk before its first start.
     blank_disks: BTreeMap<String, DiskImage>,
-    backups: backups::BackupShelf,
+    backups: backups::StoredBackups,
     revoked: permanence::Revocations,
     questions: questions::Questions,
     /// When each node last had a working agent.
@@ -47,7 +47,7 @@ impl Life {
         Self {
             draws: SmallRng::seed_from_u64(seed.rotate_left(16)),
             blank_disks: BTreeMap::new(),
-            backups: backups::BackupShelf::default(),
+            backups: backups::StoredBackups::default(),
             revoked: permanence::Revocations::default(),
             questions: questions::Questions::default(),
             served_at: BTreeMap::new(),

@@ -59,7 +59,7 @@ impl Simulation<'_> {
         for _ in 0..SECONDS_ALONE {
             self.run_for(Duration::from_secs(1))?;
             let holder = self.stolen_key_holder(stolen, &[]);
-            if let Some(seen) = holder.or_else(|| self.agent_beyond(sequence)) {
+            if let Some(seen) = holder.or_else(|| self.agent_with_newer_bundle(sequence)) {
                 return Err(InvariantViolation::new(POWERLESS, self.sim.elapsed(), seen));
             }
         }
@@ -99,7 +99,7 @@ impl Simulation<'_> {
     }
 
     /// Names an agent that authenticates servers with a later bundle than the real cluster's last.
-    fn agent_beyond(&self, sequence: u64) -> Option<String> {
+    fn agent_with_newer_bundle(&self, sequence: u64) -> Option<String> {
         let name = agent_names(&self.plan.shape).into_iter().find(|name| {
             let saved = self
                 .world

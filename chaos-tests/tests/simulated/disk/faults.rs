@@ -58,10 +58,10 @@ fn a_failed_sync_may_lose_what_a_later_sync_does_not_write_either() {
         drop(store);
         let store = disk.open_store(Path::new(FILE)).unwrap();
         store.read(0, &mut read).unwrap();
-        let on_platter = read == [1; 4096];
+        let is_durable = read == [1; 4096];
         disk.cut_power_with(WriteSurvival::Everything);
-        assert_eq!(disk.files().remove(0).1 == vec![1; 4096], on_platter);
-        on_platter
+        assert_eq!(disk.files().remove(0).1 == vec![1; 4096], is_durable);
+        is_durable
     };
     let kept = (0..60).filter(|seed| outcome(*seed)).count();
     assert!((10..50).contains(&kept), "{kept}");

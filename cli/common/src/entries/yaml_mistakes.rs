@@ -95,7 +95,7 @@ mod tests {
     use crate::entries::document::EntryDocument;
 
     #[test]
-    fn a_slip_is_told_with_its_line() {
+    fn a_yaml_mistake_is_reported_with_its_line() {
         let good = "entries:\n  - spiffe_id: spiffe://a.test/web\n    parent_id: spiffe://a.test/node\n    \
                     selectors:\n      - unix:uid:1\n    additional_attributes:\n      jwt_svid_include_jti: true\n  \
                     -   hint: x\n      admin: true\n";

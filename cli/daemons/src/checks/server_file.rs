@@ -114,7 +114,7 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
 
 /// Returns the command that moves the key out of the server's directory.
 fn moving(key: &Path, state: &Path, path: &Path, disk: &dyn Disk) -> String {
-    let new = new_place(state, path);
+    let new = unused_key_path(state, path);
     let restart = DaemonRole::Server.start_command(path);
     let (old, config) = (quote_path(&absolute(key)), quote_path(path));
     let text = disk.read(path).unwrap_or_default();
@@ -140,7 +140,7 @@ fn moving(key: &Path, state: &Path, path: &Path, disk: &dyn Disk) -> String {
 }
 
 /// Picks a path outside the data directory that no other local server uses for its key.
-fn new_place(state: &Path, path: &Path) -> PathBuf {
+fn unused_key_path(state: &Path, path: &Path) -> PathBuf {
     let named = |of: Option<&OsStr>| match of.unwrap_or_default().to_string_lossy() {
         name if name == "server" => "kek".to_owned(),
         name => format!("{name}.kek"),
@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn servers_of_one_machine_keep_their_keys_in_different_places() {
         let place = |state: &str, path: &str| {
-            let place = new_place(Path::new(state), Path::new(path));
+            let place = unused_key_path(Path::new(state), Path::new(path));
             place.to_string_lossy().into_owned()
         };
         let usual = place("/var/lib/mintmark", "/etc/mintmark/server.toml");

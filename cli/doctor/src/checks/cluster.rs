@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_healthy_cluster_has_nothing_to_say() {
+    fn a_healthy_cluster_has_no_findings() {
         assert_eq!(found(|_| {}), []);
     }
 

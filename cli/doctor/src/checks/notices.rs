@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_emergency_is_told_until_somebody_else_confirms_it() {
+    fn an_emergency_is_reported_until_another_operator_confirms_it() {
         let found = |unconfirmed_emergencies, overdue_confirmations| {
             let status = Status {
                 unconfirmed_emergencies,

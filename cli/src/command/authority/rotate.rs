@@ -80,7 +80,7 @@ pub async fn run(
     context: &Context,
 ) -> Result<(), Failure> {
     let replacement = if args.status {
-        status(client).await?.ok_or_else(nothing_yet)?
+        status(client).await?.ok_or_else(no_manual_rotation_error)?
     } else if args.pause || args.abort {
         let order = if args.abort {
             Order::Abort
@@ -165,7 +165,7 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
         match status.replacement {
             Some(next) if next.started_at_ms == started => now = next,
             Some(next) if next.started_at_ms > started => {
-                return Err(ended_otherwise(
+                return Err(unexpected_outcome_error(
                     "the rotation has ended, and another one was started",
                 ));
             }
@@ -177,16 +177,16 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
         }
     }
     if now.aborted {
-        return Err(ended_otherwise("the rotation was aborted"));
+        return Err(unexpected_outcome_error("the rotation was aborted"));
     }
     show(&now, context).await
 }
 
-fn ended_otherwise(how: &str) -> Failure {
+fn unexpected_outcome_error(how: &str) -> Failure {
     Failure::new(code::ROTATION_ABORTED, how)
 }
 
-fn nothing_yet() -> Failure {
+fn no_manual_rotation_error() -> Failure {
     let what = "no manual rotation has been started yet";
     Failure::new(code::NO_ROTATION, what)
 }

@@ -59,7 +59,7 @@ pub async fn run(
     let removed = send_with_approval(context, "remove the server", asked, call).await?;
     let steps = match compromised {
         true => Box::pin(compromise::follow(node_id, &removed, wait, context)).await?,
-        false => vec![("next", outlook(&removed).to_owned())],
+        false => vec![("next", removal_status_text(&removed).to_owned())],
     };
     let record = record! {
         "node_id": node_id => label("removed"), text(format!("node {node_id}"));
@@ -84,7 +84,7 @@ fn quorum_warning(voters: u32) -> Option<&'static str> {
     }
 }
 
-fn outlook(removed: &RemoveServerResponse) -> &'static str {
+fn removal_status_text(removed: &RemoveServerResponse) -> &'static str {
     match removed.has_left {
         true => {
             "it was removed, and the cluster is rotating its authorities: see `mintmark authority list`. An \

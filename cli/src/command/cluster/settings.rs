@@ -366,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_changes_the_issuer_hears_who_refuses_tokens_then() {
+    fn changing_the_issuer_warns_about_rejected_tokens() {
         let (old, new) = ("https://id.example.org", "https://id2.example.org");
         let warnings = new_issuer_warnings(old, new);
         assert_eq!(warnings.len(), 1);

@@ -22,26 +22,26 @@ pub async fn warn_about_unmatched_selectors(
     context: &Context,
 ) {
     let disk = &*context.host.disk;
-    let doubtful = entries.iter().filter_map(|entry| {
+    let unmatched = entries.iter().filter_map(|entry| {
         let [only_agent] = agents.get(&entry.parent_id)?.as_slice() else {
             return None;
         };
         let selectors = entry.selectors.iter().map(ToString::to_string);
-        let doubts = selectors.filter_map(|selector| no_local_match_reason(&selector, disk));
-        Some((entry, only_agent, join_reasons(doubts)?))
+        let reasons = selectors.filter_map(|selector| no_local_match_reason(&selector, disk));
+        Some((entry, only_agent, join_reasons(reasons)?))
     });
-    let doubtful: Vec<_> = doubtful.collect();
-    if doubtful.is_empty() {
+    let unmatched: Vec<_> = unmatched.collect();
+    if unmatched.is_empty() {
         return;
     }
     let Some(agent) = own_agent(context).await else {
         return;
     };
-    let mut local = doubtful
+    let mut local = unmatched
         .iter()
         .filter(|(_, only_agent, _)| **only_agent == agent);
-    for (entry, _, doubt) in local.by_ref().take(ENTRIES_MAX) {
-        print_note(&format!("warning: {}: {doubt}", entry.spiffe_id));
+    for (entry, _, reason) in local.by_ref().take(ENTRIES_MAX) {
+        print_note(&format!("warning: {}: {reason}", entry.spiffe_id));
     }
     if let more @ 1.. = local.count() {
         print_note(&format!(

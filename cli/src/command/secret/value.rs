@@ -33,7 +33,7 @@ pub struct SecretValueArgs {
 impl SecretValueArgs {
     pub fn read(&self, context: &Context) -> Result<Vec<u8>, Failure> {
         let input = self.read_input(context)?;
-        let (value, doubt) = match self.raw {
+        let (value, input_warning) = match self.raw {
             true => (input.clone(), None),
             false => interpret(&input),
         };
@@ -47,9 +47,9 @@ impl SecretValueArgs {
             let next = "check the file, or the command or variable that provides the value";
             return Err(unusable().with_reason("it is empty").with_next_step(next));
         }
-        if let Some(doubt) = doubt {
+        if let Some(input_warning) = input_warning {
             print_note(&format!(
-                "warning: {doubt}. With --raw, the input is stored unchanged and without this warning"
+                "warning: {input_warning}. With --raw, the input is stored unchanged and without this warning"
             ));
         }
         Ok(value)
@@ -82,24 +82,24 @@ fn interpret(input: &[u8]) -> (Vec<u8>, Option<&'static str>) {
         let line = without_line_break(text.as_bytes());
         // Binary data can start with a UTF-16 byte order mark by chance, but then the rest will not decode to ASCII.
         if is_line(line) && (line.is_ascii() || input.starts_with(b"\xef\xbb\xbf")) {
-            let doubt = "the input starts with a byte order mark; the value is its line of text in UTF-8, without the mark";
-            return (line.to_vec(), Some(doubt));
+            let input_warning = "the input starts with a byte order mark; the value is its line of text in UTF-8, without the mark";
+            return (line.to_vec(), Some(input_warning));
         }
-        let doubt = "the value starts with a byte order mark, which most programs reject; save the file as plain UTF-8";
-        return (input.to_vec(), Some(doubt));
+        let input_warning = "the value starts with a byte order mark, which most programs reject; save the file as plain UTF-8";
+        return (input.to_vec(), Some(input_warning));
     }
     let line = without_line_break(input);
     if !is_line(line) {
-        return (input.to_vec(), doubt_about_file(input));
+        return (input.to_vec(), file_content_warning(input));
     }
-    let doubt = match std::str::from_utf8(line) {
+    let input_warning = match std::str::from_utf8(line) {
         Ok(text) if text.trim() != text => Some("the value starts or ends with whitespace"),
         Err(_) if line.len() < input.len() => {
             Some("the input is not UTF-8; it was read as a line of text, without its line break")
         }
         _ => None,
     };
-    (line.to_vec(), doubt)
+    (line.to_vec(), input_warning)
 }
 
 fn decode_marked_text(input: &[u8]) -> Option<String> {
@@ -126,7 +126,7 @@ fn is_line(bytes: &[u8]) -> bool {
 }
 
 /// Describes a likely mistake in input that is not a single line.
-fn doubt_about_file(input: &[u8]) -> Option<&'static str> {
+fn file_content_warning(input: &[u8]) -> Option<&'static str> {
     let lines = input.split(|byte| *byte == b'\n').count();
     let is_ssh_key = input.starts_with(b"-----BEGIN OPENSSH ");
     if is_line(input.trim_ascii()) {
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_single_line_loses_its_line_break_and_encoding() {
-        for (input, value, doubt) in [
+        for (input, value, input_warning) in [
             (&b"hunter2"[..], &b"hunter2"[..], None),
             (b"hunter2\n", b"hunter2", None),
             (b"two words\r\n", b"two words", None),
@@ -187,14 +187,14 @@ mod tests {
             (b"\xef\xbb\xbfpw\r\n", b"pw", Some("byte order mark")),
             (b"\xff\xfep\0w\0\r\0\n\0", b"pw", Some("byte order mark")),
         ] {
-            assert_interpreted(input, value, doubt);
+            assert_interpreted(input, value, input_warning);
         }
     }
 
     #[test]
     fn anything_else_is_unchanged() {
         let crlf = SSH_KEY.replace('\n', "\r\n");
-        for (input, doubt) in [
+        for (input, input_warning) in [
             (SSH_KEY.as_bytes(), None),
             (b"a\r\nb\r\n", None),
             (b"\0\xff\x01", None),
@@ -208,16 +208,23 @@ mod tests {
             (b"\xef\xbb\xbfa\nb\n", Some("byte order mark")),
             (b"\xff\xfe\x34\x56\x78\x9a", Some("byte order mark")),
         ] {
-            assert_interpreted(input, input, doubt);
+            assert_interpreted(input, input, input_warning);
         }
     }
 
     #[track_caller]
-    fn assert_interpreted(input: &[u8], value: &[u8], doubt: Option<&str>) {
+    fn assert_interpreted(input: &[u8], value: &[u8], input_warning: Option<&str>) {
         let (found, warning) = interpret(input);
         assert_eq!(found, value, "{input:?}");
-        assert_eq!(warning.is_some(), doubt.is_some(), "{input:?}: {warning:?}");
+        assert_eq!(
+            warning.is_some(),
+            input_warning.is_some(),
+            "{input:?}: {warning:?}"
+        );
         let warning = warning.unwrap_or_default();
-        assert!(warning.contains(doubt.unwrap_or_default()), "{warning}");
+        assert!(
+            warning.contains(input_warning.unwrap_or_default()),
+            "{warning}"
+        );
     }
 }

@@ -21,7 +21,7 @@ fn folder() -> &'static Path {
     clippy::disallowed_methods,
     reason = "a test reads files of the repository"
 )]
-fn story(name: &str) -> Vec<Value> {
+fn read_sample_events(name: &str) -> Vec<Value> {
     let text = std::fs::read_to_string(folder().join(name)).unwrap();
     let lines = text.lines().map(|line| serde_json::from_str(line).unwrap());
     lines.collect()
@@ -34,12 +34,12 @@ fn found(rules: Vec<DetectionRule>, events: &[Value]) -> Vec<Finding> {
 }
 
 #[test]
-fn each_rule_finds_its_story_and_nothing_on_a_normal_day() {
-    let normal = story("normal-day.jsonl");
+fn each_rule_matches_its_sample_and_no_normal_activity() {
+    let normal = read_sample_events("normal-day.jsonl");
     assert!(normal.len() > 50);
     for (file, content) in RULE_FILES {
         let rules = parse_rules(file, content.as_bytes()).unwrap();
-        let events = story(&file.replace(".yaml", ".story.jsonl"));
+        let events = read_sample_events(&file.replace(".yaml", ".story.jsonl"));
         let found_in_story = found(rules.clone(), &events);
         for rule in &rules {
             let is_found = found_in_story.iter().any(|one| one.rule == rule.name);
@@ -242,7 +242,7 @@ fn repeats_are_compared_as_numbers_in_the_log_and_in_old_exports() {
 fn future_dated_events_neither_silence_a_rule_nor_count_towards_it() {
     for (file, content) in RULE_FILES {
         let rules = parse_rules(file, content.as_bytes()).unwrap();
-        let events = story(&file.replace(".yaml", ".story.jsonl"));
+        let events = read_sample_events(&file.replace(".yaml", ".story.jsonl"));
         let expected = found(rules.clone(), &events);
         for count in [events.len() - 1, events.len()] {
             let mut future = events[..count].to_vec();

@@ -50,7 +50,7 @@ pub use self::survival::{CrashReport, WriteSurvival};
 /// A simulated [`Disk`]. Clones share the disk and belong to the same boot.
 #[derive(Clone)]
 pub struct SimDisk {
-    platter: Arc<Mutex<DiskModel>>,
+    model: Arc<Mutex<DiskModel>>,
     life: u64,
 }
 
@@ -68,7 +68,7 @@ impl SimDisk {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
-            platter: Arc::new(Mutex::new(DiskModel::new(seed))),
+            model: Arc::new(Mutex::new(DiskModel::new(seed))),
             life: 0,
         }
     }
@@ -76,68 +76,68 @@ impl SimDisk {
     /// Cuts power, which invalidates every handle. The seed decides which unsynced writes and names survive. Call this
     /// *before* dropping the host, because `redb` writes on drop. Has no effect if power is already off.
     pub fn cut_power(&self) -> Option<CrashReport> {
-        self.platter().crash(None)
+        self.model().crash(None)
     }
 
     /// Like [`SimDisk::cut_power`], with a given survival mode.
     pub fn cut_power_with(&self, survival: WriteSurvival) -> Option<CrashReport> {
-        self.platter().crash(Some(survival))
+        self.model().crash(Some(survival))
     }
 
     /// Kills the process, which invalidates every handle. The machine keeps running, so all writes remain readable
     /// after a restart, but are still unsynced.
     pub fn kill_process(&self) {
-        self.platter().kill();
+        self.model().kill();
     }
 
     /// Cuts power during the given operation, numbered from 0 over the disk's lifetime as in
     /// [`OperationCounts::total`]. The operation may take effect fully, partly or not at all.
     pub fn cut_power_at_operation(&self, operation: u64) {
-        self.platter().crash_at = Some(operation);
+        self.model().crash_at = Some(operation);
     }
 
     /// Cuts power to the whole machine during the given effect, which may happen fully, partly or not at all. Disk and
     /// network operations then block until the host is dropped.
     pub fn cut_power_at_effect(&self, effect: u64) {
-        self.platter().halt_at = Some(effect);
+        self.model().halt_at = Some(effect);
     }
 
     /// Returns true if [`SimDisk::cut_power_at_effect`] has halted the machine.
     #[must_use]
     pub fn has_lost_power(&self) -> bool {
-        self.platter().has_halted
+        self.model().has_halted
     }
 
     /// Records an outgoing message, which counts as an effect like a write. Returns false if power is off or is cut
     /// now.
     #[must_use]
     pub fn record_send(&self, kind: &str) -> bool {
-        let mut platter = self.platter();
-        platter.is_alive(self.life) && platter.record_send(kind)
+        let mut model = self.model();
+        model.is_alive(self.life) && model.record_send(kind)
     }
 
     /// Returns the machine's externally visible effects so far.
     #[must_use]
     pub fn effects(&self) -> MachineEffects {
-        self.platter().effects.clone()
+        self.model().effects.clone()
     }
 
     /// Cancels all pending faults from [`SimDisk::cut_power_at_operation`], [`SimDisk::cut_power_at_effect`],
     /// [`SimDisk::fail_next`] and [`SimDisk::fail_after`].
     pub fn clear_planned_faults(&self) {
-        let mut platter = self.platter();
-        platter.crash_at = None;
-        platter.halt_at = None;
-        platter.armed.clear();
+        let mut model = self.model();
+        model.crash_at = None;
+        model.halt_at = None;
+        model.armed.clear();
     }
 
     /// Returns a handle for the next boot and invalidates all earlier ones. Without a preceding power cut, no data is
     /// lost, as in a process restart.
     #[must_use]
     pub fn restart(&self) -> Self {
-        let life = self.platter().restart();
+        let life = self.model().restart();
         Self {
-            platter: Arc::clone(&self.platter),
+            model: Arc::clone(&self.model),
             life,
         }
     }
@@ -145,36 +145,36 @@ impl SimDisk {
     /// True while this handle can do I/O.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        self.platter().is_alive(self.life)
+        self.model().is_alive(self.life)
     }
 
     /// Returns the report of the last power cut, if any.
     #[must_use]
     pub fn last_crash(&self) -> Option<CrashReport> {
-        self.platter().last_crash
+        self.model().last_crash
     }
 
     /// Sets the faults to inject from now on.
     pub fn set_faults(&self, faults: DiskFaults) {
-        self.platter().faults = faults;
+        self.model().faults = faults;
     }
 
     /// Sets the capacity in bytes, allocated in blocks of 4096, or removes the limit. A write that exceeds it stores
     /// what fits and fails with `StorageFull`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.platter().capacity = bytes;
+        self.model().capacity = bytes;
     }
 
     /// Bytes in use, in whole blocks.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.platter().used_bytes()
+        self.model().used_bytes()
     }
 
     /// Fails the next operation of this kind once, optionally only on `path`. A rename is matched by the temporary
     /// file's path, so pass `None` for it.
     pub fn fail_next(&self, operation: DiskOperation, path: Option<&Path>) {
-        self.platter().armed.push(PlannedError {
+        self.model().armed.push(PlannedError {
             operation,
             path: path.map(Path::to_owned),
             skip: 0,
@@ -183,7 +183,7 @@ impl SimDisk {
 
     /// Fails one operation of this kind, on any file, after `skip` more have succeeded.
     pub fn fail_after(&self, operation: DiskOperation, skip: u64) {
-        self.platter().armed.push(PlannedError {
+        self.model().armed.push(PlannedError {
             operation,
             path: None,
             skip,
@@ -193,72 +193,72 @@ impl SimDisk {
     /// Flips a bit of a file's synced content: bit 0 is the lowest one of the first byte.
     /// False if the file has no such bit.
     pub fn flip_bit(&self, path: &Path, bit: u64) -> bool {
-        self.platter().flip_bit(path, bit)
+        self.model().flip_bit(path, bit)
     }
 
     /// Flips a bit somewhere in the synced content of this file, or of any, drawn from the seed.
     pub fn flip_random_bit(&self, path: Option<&Path>) -> Option<FlippedBit> {
-        self.platter().flip_random_bit(path)
+        self.model().flip_random_bit(path)
     }
 
     /// Operations so far, by kind.
     #[must_use]
     pub fn operations(&self) -> OperationCounts {
-        self.platter().operations.clone()
+        self.model().operations.clone()
     }
 
     /// Returns counts of the faults triggered so far.
     #[must_use]
     pub fn coverage(&self) -> FaultCoverage {
-        self.platter().coverage
+        self.model().coverage
     }
 
     /// Returns every file's current content, sorted by path, for use by test oracles.
     #[must_use]
     pub fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
-        self.platter().files()
+        self.model().files()
     }
 
     /// Returns a backup of all synced data.
     #[must_use]
     pub fn image(&self) -> DiskImage {
-        self.platter().image()
+        self.model().image()
     }
 
     /// Replaces the disk's content with `image`, to simulate a rollback or, with [`DiskImage::default`], a wipe.
     /// Invalidates every handle.
     pub fn set_image(&self, image: &DiskImage) {
-        self.platter().set_image(image);
+        self.model().set_image(image);
     }
 
-    fn platter(&self) -> MutexGuard<'_, DiskModel> {
-        self.platter.lock()
+    fn model(&self) -> MutexGuard<'_, DiskModel> {
+        self.model.lock()
     }
 
     fn live(&self) -> io::Result<MutexGuard<'_, DiskModel>> {
-        let mut platter = self.platter();
-        platter.check_alive(self.life)?;
-        Ok(platter)
+        let mut model = self.model();
+        model.check_alive(self.life)?;
+        Ok(model)
     }
 }
 
 #[async_trait]
 impl Disk for SimDisk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        let mut platter = self.live()?;
-        let file = platter.file_at(path)?;
-        let length = platter.length(file);
+        let mut model = self.live()?;
+        let file = model.file_at(path)?;
+        let length = model.length(file);
         if length > READ_LEN_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        platter.read(path, file, 0, length)
+        model.read(path, file, 0, length)
     }
 
     fn open_read(&self, path: &Path) -> io::Result<Box<dyn io::Read + Send>> {
-        let mut platter = self.live()?;
-        let file = platter.file_at(path)?;
-        platter.open(file);
-        drop(platter);
+        let mut model = self.live()?;
+        let file = model.file_at(path)?;
+        model.open(file);
+        drop(model);
         Ok(Box::new(FileReader::new(self.clone(), file, path)))
     }
 
@@ -266,70 +266,70 @@ impl Disk for SimDisk {
         if path.file_name().is_none() {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let mut platter = self.live()?;
-        platter.parent_exists(path)?;
-        let temporary = platter.temporary_beside(path);
-        let written = write_new(&mut platter, &temporary, content, mode)
-            .and_then(|()| platter.rename(&temporary, path));
+        let mut model = self.live()?;
+        model.parent_exists(path)?;
+        let temporary = model.temporary_beside(path);
+        let written = write_new(&mut model, &temporary, content, mode)
+            .and_then(|()| model.rename(&temporary, path));
         if let Err(error) = written {
-            platter.remove_temporary(&temporary);
+            model.remove_temporary(&temporary);
             return Err(error);
         }
-        platter.perform(path, DiskChange::SyncNames)
+        model.perform(path, DiskChange::SyncNames)
     }
 
     fn append(&self, path: &Path, content: &[u8]) -> io::Result<()> {
-        let mut platter = self.live()?;
-        let file = platter.open_or_create(path)?;
-        let offset = platter.length(file);
-        platter.perform(path, DiskChange::write(file, offset, content))?;
-        platter.perform(path, DiskChange::Sync { file })?;
+        let mut model = self.live()?;
+        let file = model.open_or_create(path)?;
+        let offset = model.length(file);
+        model.perform(path, DiskChange::write(file, offset, content))?;
+        model.perform(path, DiskChange::Sync { file })?;
         if offset == 0 {
-            platter.perform(path, DiskChange::SyncNames)?;
+            model.perform(path, DiskChange::SyncNames)?;
         }
         Ok(())
     }
 
     fn length(&self, path: &Path) -> io::Result<u64> {
-        let platter = self.live()?;
-        Ok(platter.length(platter.file_at(path)?))
+        let model = self.live()?;
+        Ok(model.length(model.file_at(path)?))
     }
 
     fn read_from(&self, path: &Path, offset: u64, length_max: u64) -> io::Result<Vec<u8>> {
-        let mut platter = self.live()?;
-        let file = platter.file_at(path)?;
-        platter.read(path, file, offset, length_max)
+        let mut model = self.live()?;
+        let file = model.file_at(path)?;
+        model.read(path, file, offset, length_max)
     }
 
     fn truncate(&self, path: &Path, length: u64) -> io::Result<()> {
-        let mut platter = self.live()?;
-        let file = platter.file_at(path)?;
-        if platter.length(file) > length {
-            platter.perform(path, DiskChange::SetLength { file, length })?;
-            platter.perform(path, DiskChange::Sync { file })?;
+        let mut model = self.live()?;
+        let file = model.file_at(path)?;
+        if model.length(file) > length {
+            model.perform(path, DiskChange::SetLength { file, length })?;
+            model.perform(path, DiskChange::Sync { file })?;
         }
         Ok(())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut platter = self.live()?;
-        platter.file_at(from)?;
-        platter.parent_exists(to)?;
-        platter.rename(from, to)?;
-        platter.perform(to, DiskChange::SyncNames)
+        let mut model = self.live()?;
+        model.file_at(from)?;
+        model.parent_exists(to)?;
+        model.rename(from, to)?;
+        model.perform(to, DiskChange::SyncNames)
     }
 
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()> {
-        let mut platter = self.live()?;
-        for folder in platter.missing_folders(path)? {
+        let mut model = self.live()?;
+        for folder in model.missing_folders(path)? {
             let mode = if folder == path {
                 mode
             } else {
                 MODE_PARENT_DIRECTORY
             };
             let change = NameChange::Folder(folder.clone(), mode);
-            platter.perform(&folder, DiskChange::Name(change))?;
-            platter.perform(&folder, DiskChange::SyncNames)?;
+            model.perform(&folder, DiskChange::Name(change))?;
+            model.perform(&folder, DiskChange::SyncNames)?;
         }
         Ok(())
     }
@@ -339,11 +339,11 @@ impl Disk for SimDisk {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let mut platter = self.live()?;
-        platter.file_at(path)?;
+        let mut model = self.live()?;
+        model.file_at(path)?;
         let change = NameChange::Remove(path.to_owned());
-        platter.perform(path, DiskChange::Name(change))?;
-        platter.perform(path, DiskChange::SyncNames)
+        model.perform(path, DiskChange::Name(change))?;
+        model.perform(path, DiskChange::SyncNames)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -362,10 +362,10 @@ impl Disk for SimDisk {
     }
 
     fn lock_exclusive(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        let mut platter = self.live()?;
-        platter.open_or_create(path)?;
-        let id = platter.take_lock(LockKind::File, path)?;
-        drop(platter);
+        let mut model = self.live()?;
+        model.open_or_create(path)?;
+        let id = model.take_lock(LockKind::File, path)?;
+        drop(model);
         Ok(Box::new(HeldLock::new(
             self.clone(),
             LockKind::File,
@@ -375,27 +375,27 @@ impl Disk for SimDisk {
     }
 
     fn open_store(&self, path: &Path) -> io::Result<Box<dyn StoreBackend>> {
-        let mut platter = self.live()?;
-        let file = platter.open_or_create(path)?;
-        if platter.length(file) == 0 {
-            platter.perform(path, DiskChange::SyncNames)?;
+        let mut model = self.live()?;
+        let file = model.open_or_create(path)?;
+        if model.length(file) == 0 {
+            model.perform(path, DiskChange::SyncNames)?;
         }
-        let id = platter.take_lock(LockKind::Store, path)?;
-        platter.open_store(file);
-        drop(platter);
+        let id = model.take_lock(LockKind::Store, path)?;
+        model.open_store(file);
+        drop(model);
         let held = HeldLock::new(self.clone(), LockKind::Store, path, id);
         Ok(Box::new(SimStore::new(self.clone(), file, path, held)))
     }
 
     async fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        let delay = self.platter().draw_delay();
+        let delay = self.model().draw_delay();
         if let Some(delay) = delay {
             tokio::time::sleep(delay).await;
         }
         work();
         let has_halted = {
-            let platter = self.platter();
-            platter.has_halted && !platter.is_alive(self.life)
+            let model = self.model();
+            model.has_halted && !model.is_alive(self.life)
         };
         if has_halted {
             std::future::pending::<()>().await;
@@ -403,8 +403,8 @@ impl Disk for SimDisk {
     }
 }
 
-fn write_new(platter: &mut DiskModel, path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let file = platter.create(path, mode)?;
-    platter.perform(path, DiskChange::write(file, 0, content))?;
-    platter.perform(path, DiskChange::Sync { file })
+fn write_new(model: &mut DiskModel, path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let file = model.create(path, mode)?;
+    model.perform(path, DiskChange::write(file, 0, content))?;
+    model.perform(path, DiskChange::Sync { file })
 }

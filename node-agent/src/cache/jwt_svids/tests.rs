@@ -110,7 +110,7 @@ async fn a_token_is_kept_per_audience_until_half_of_its_life_is_over() {
 }
 
 #[tokio::test]
-async fn an_old_token_serves_while_servers_are_away_but_not_against_their_word() {
+async fn a_cached_token_is_served_during_an_outage_but_not_after_a_denial() {
     let (tokens, fake) = (JwtSvidCache::new(10), Fake::new());
     get(&tokens, &fake, &["x"], 100).await.unwrap();
     fake.fail(Some(IssueError::no_answer()));

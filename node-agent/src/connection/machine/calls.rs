@@ -115,7 +115,7 @@ impl<A: Clone + Eq> Machine<A> {
             call.requests
                 .retain(|one| one.link == link || one.retry_at.is_none());
             call.failed_servers.retain(|server| *server == address);
-            let deadline = self.seek_contradiction(&address);
+            let deadline = self.cross_check_denial(&address);
             self.calls
                 .entry(id)
                 .and_modify(|call| call.deadline = deadline);

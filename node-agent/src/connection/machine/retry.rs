@@ -86,7 +86,7 @@ impl<A: Clone + Eq> Machine<A> {
             }
             // A fresh stream delivers a true denial itself.
             Failure::Denied(denial) if self.denial.is_none() && !self.has_fresh_stream() => {
-                self.denial = Some((denial, self.seek_contradiction(&address)));
+                self.denial = Some((denial, self.cross_check_denial(&address)));
                 self.search_at = self.now;
             }
             _ => {}
@@ -139,7 +139,7 @@ impl<A: Clone + Eq> Machine<A> {
 
     /// Lets all other servers be asked at once, and returns their deadline. A server confirms a denial with a read index,
     /// but it could be faulty, and deleting an identity by mistake is costly.
-    pub(super) fn seek_contradiction(&mut self, denier: &A) -> Time {
+    pub(super) fn cross_check_denial(&mut self, denier: &A) -> Time {
         // While the stream's denial is pending, the failures are the servers' responses to it.
         if self.denial.is_none() {
             for server in self.servers.iter_mut().filter(|one| one.address != *denier) {

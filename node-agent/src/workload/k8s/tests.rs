@@ -337,7 +337,7 @@ async fn a_kubelet_that_starts_again_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_certificate_that_nobody_vouches_for_is_a_problem_with_a_remedy() {
+async fn an_untrusted_certificate_is_reported_with_a_fix() {
     let node = Node::new(&[pod(UID)]).await;
     let other = Node::new(&[]).await;
     let root = &other.api.host.disk;

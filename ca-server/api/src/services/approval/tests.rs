@@ -216,7 +216,7 @@ fn repeating<T>(id: Option<&str>, mut request: Request<T>) -> Request<T> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_people_taint_an_authority_from_afar() {
+async fn two_operators_taint_an_authority_remotely() {
     let place = Place::new().await;
     let (grace, ada) = (
         place.sign_in("grace", "ops").await,
@@ -346,7 +346,7 @@ async fn the_calls_of_spire_wait_for_the_other_person_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_takes_a_servers_secrets_is_given_once() {
+async fn an_approval_that_exposes_server_secrets_is_single_use() {
     let place = Place::new().await;
     let (grace, ada) = (
         place.sign_in("grace", "ops").await,
@@ -590,7 +590,7 @@ async fn an_approval_for_a_non_voter_does_not_admit_a_voter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_people_remove_a_server_from_afar() {
+async fn two_operators_remove_a_server_remotely() {
     let place = Place::new().await;
     let (grace, ada) = (
         place.sign_in("grace", "ops").await,

@@ -196,7 +196,7 @@ async fn create(server: &TestServer, entries: Vec<Entry>) {
 }
 
 /// An answer as text, in which names can be looked for, or how it was refused.
-fn told<T: Debug>(answer: Result<Response<T>, Status>) -> Result<String, Code> {
+fn response_text<T: Debug>(answer: Result<Response<T>, Status>) -> Result<String, Code> {
     match answer {
         Ok(answer) => Ok(format!("{:?}", answer.into_inner())),
         Err(status) => {
@@ -263,25 +263,25 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
     Some(match action {
         Action::CountAgents => {
             let asked = agents::CountAgentsRequest::default();
-            told(agent.count_agents(by!(asked)).await)
+            response_text(agent.count_agents(by!(asked)).await)
         }
         Action::ListAgents => {
             let asked = agents::ListAgentsRequest::default();
-            told(agent.list_agents(by!(asked)).await)
+            response_text(agent.list_agents(by!(asked)).await)
         }
         Action::GetAgent => {
             let asked = agents::GetAgentRequest {
                 id: others,
                 output_mask: None,
             };
-            told(agent.get_agent(by!(asked)).await)
+            response_text(agent.get_agent(by!(asked)).await)
         }
-        Action::DeleteAgent => told(
+        Action::DeleteAgent => response_text(
             agent
                 .delete_agent(by!(agents::DeleteAgentRequest { id: others }))
                 .await,
         ),
-        Action::BanAgent => told(
+        Action::BanAgent => response_text(
             agent
                 .ban_agent(by!(agents::BanAgentRequest { id: others }))
                 .await,
@@ -297,22 +297,22 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
                 ),
             };
             let refused = agent.create_join_token(by!(asked)).await;
-            told(refused)
+            response_text(refused)
         }
         Action::CountEntries => {
             let asked = entries::CountEntriesRequest::default();
-            told(entry.count_entries(by!(asked)).await)
+            response_text(entry.count_entries(by!(asked)).await)
         }
         Action::ListEntries => {
             let asked = entries::ListEntriesRequest::default();
-            told(entry.list_entries(by!(asked)).await)
+            response_text(entry.list_entries(by!(asked)).await)
         }
         Action::GetEntry => {
             let asked = entries::GetEntryRequest {
                 id: theirs.id,
                 output_mask: None,
             };
-            told(entry.get_entry(by!(asked)).await)
+            response_text(entry.get_entry(by!(asked)).await)
         }
         Action::BatchCreateEntry => {
             let wanted = types::Entry {
@@ -330,7 +330,7 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
                 entries,
                 output_mask: None,
             };
-            told(entry.batch_create_entry(by!(asked)).await)
+            response_text(entry.batch_create_entry(by!(asked)).await)
         }
         Action::BatchUpdateEntry => {
             let asked = entries::BatchUpdateEntryRequest {
@@ -359,24 +359,26 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
             );
             Ok(String::new())
         }
-        Action::CountBundles => told(
+        Action::CountBundles => response_text(
             bundle
                 .count_bundles(by!(bundles::CountBundlesRequest {}))
                 .await,
         ),
         Action::GetFederatedBundle => {
             let asked = bundles::GetFederatedBundleRequest::default();
-            told(bundle.get_federated_bundle(by!(asked)).await)
+            response_text(bundle.get_federated_bundle(by!(asked)).await)
         }
         Action::MintX509Svid => {
             let asked = svids::MintX509svidRequest::default();
-            told(svid.mint_x509svid(by!(asked)).await)
+            response_text(svid.mint_x509svid(by!(asked)).await)
         }
         Action::MintJwtSvid => {
             let asked = svids::MintJwtsvidRequest::default();
-            told(svid.mint_jwtsvid(by!(asked)).await)
+            response_text(svid.mint_jwtsvid(by!(asked)).await)
         }
-        Action::GetLogInfo => told(audit.get_log_info(by!(audit::GetLogInfoRequest {})).await),
+        Action::GetLogInfo => {
+            response_text(audit.get_log_info(by!(audit::GetLogInfoRequest {})).await)
+        }
         Action::TailAudit => drained(audit.tail(by!(audit::TailRequest::default())).await).await,
         Action::SearchAudit => {
             let asked = audit::SearchRequest::default();
@@ -384,28 +386,28 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
         }
         Action::GetTile => {
             let path = "tile/entries/000".to_owned();
-            told(audit.get_tile(by!(audit::GetTileRequest { path })).await)
+            response_text(audit.get_tile(by!(audit::GetTileRequest { path })).await)
         }
         Action::GetClusterStatus => {
-            told(cluster.get_status(by!(cluster::GetStatusRequest {})).await)
+            response_text(cluster.get_status(by!(cluster::GetStatusRequest {})).await)
         }
         Action::ListAuthorities => {
             let asked = cluster::ListAuthoritiesRequest {};
-            told(cluster.list_authorities(by!(asked)).await)
+            response_text(cluster.list_authorities(by!(asked)).await)
         }
         Action::LocateAgents => {
             let agents = world.agents.iter().map(ToString::to_string);
             let asked = cluster::LocateAgentsRequest {
                 agent_ids: agents.collect(),
             };
-            told(cluster.locate_agents(by!(asked)).await)
+            response_text(cluster.locate_agents(by!(asked)).await)
         }
         Action::ExplainEntries => {
             let asked = cluster::ExplainEntriesRequest {
                 spiffe_id: String::new(),
                 selectors: selectors(&["unix:uid:1", "node:umbrella"]),
             };
-            told(cluster.explain_entries(by!(asked)).await)
+            response_text(cluster.explain_entries(by!(asked)).await)
         }
         Action::CheckEntries => {
             let asked = cluster::CheckEntriesRequest {
@@ -415,7 +417,7 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
             };
             let checked = cluster.check_entries(by!(asked)).await;
             // A refusal repeats the ID that the caller sent.
-            told(
+            response_text(
                 checked.map(|all| {
                     all.map(|all| Vec::from_iter(all.results.iter().map(|one| one.code)))
                 }),
@@ -424,7 +426,7 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
         Action::ExplainAccess => {
             let id = format!("spiffe://example.org/{OTHERS}/web");
             let target = Some(cluster::explain_access_request::Target::SpiffeId(id));
-            told(
+            response_text(
                 cluster
                     .explain_access(by!(cluster::ExplainAccessRequest { target }))
                     .await,
@@ -432,11 +434,11 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
         }
         Action::FindEntries => {
             let asked = cluster::FindEntriesRequest::default();
-            told(cluster.find_entries(by!(asked)).await)
+            response_text(cluster.find_entries(by!(asked)).await)
         }
         Action::FindAgents => {
             let asked = cluster::FindAgentsRequest::default();
-            told(cluster.find_agents(by!(asked)).await)
+            response_text(cluster.find_agents(by!(asked)).await)
         }
         Action::CountIssuances => {
             let asked = cluster::CountIssuancesRequest {
@@ -444,34 +446,36 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
                 bucket_seconds: 60,
                 buckets: 1,
             };
-            told(cluster.count_issuances(by!(asked)).await)
+            response_text(cluster.count_issuances(by!(asked)).await)
         }
         Action::PreviewRestore => {
             let asked = cluster::ConfirmRestoreRequest::default();
-            told(cluster.preview_restore(by!(asked)).await)
+            response_text(cluster.preview_restore(by!(asked)).await)
         }
         Action::ListJoinTokens => {
             let asked = cluster::ListJoinTokensRequest::default();
-            told(cluster.list_join_tokens(by!(asked)).await)
+            response_text(cluster.list_join_tokens(by!(asked)).await)
         }
         Action::RevokeJoinToken => {
             let asked = cluster::RevokeJoinTokenRequest {
                 token_sha256: vec![0x5a; 32],
             };
-            told(cluster.revoke_join_token(by!(asked)).await)
+            response_text(cluster.revoke_join_token(by!(asked)).await)
         }
         Action::ListClassicalCallers => {
             let asked = cluster::ListClassicalCallersRequest {};
-            told(cluster.list_classical_callers(by!(asked)).await)
+            response_text(cluster.list_classical_callers(by!(asked)).await)
         }
         Action::ListExpiring => {
             let asked = cluster::ListExpiringRequest::default();
-            told(cluster.list_expiring(by!(asked)).await)
+            response_text(cluster.list_expiring(by!(asked)).await)
         }
-        Action::GetGovernance => told(governance.get_status(by!(wire::GetStatusRequest {})).await),
+        Action::GetGovernance => {
+            response_text(governance.get_status(by!(wire::GetStatusRequest {})).await)
+        }
         Action::PutGrant => {
             let grant = Some(grant(9, &["a:b"], Role::Auditor, "/"));
-            told(
+            response_text(
                 governance
                     .put_grant(by!(wire::PutGrantRequest { grant }))
                     .await,
@@ -479,11 +483,11 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
         }
         Action::ListGrants => {
             let asked = wire::ListGrantsRequest::default();
-            told(governance.list_grants(by!(asked)).await)
+            response_text(governance.list_grants(by!(asked)).await)
         }
         Action::EndGrant => {
             let id = id_from_byte(AUDITOR);
-            told(
+            response_text(
                 governance
                     .end_grant(by!(wire::EndGrantRequest { id }))
                     .await,
@@ -491,39 +495,41 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
         }
         Action::ListOperators => {
             let asked = wire::ListOperatorsRequest::default();
-            told(governance.list_operators(by!(asked)).await)
+            response_text(governance.list_operators(by!(asked)).await)
         }
         Action::SuspendOperator => {
             let id = id_from_byte(AUDITOR);
             let asked = wire::SuspendOperatorRequest { id };
-            told(governance.suspend_operator(by!(asked)).await)
+            response_text(governance.suspend_operator(by!(asked)).await)
         }
         Action::ResumeOperator => {
             let id = id_from_byte(AUDITOR);
             let asked = wire::ResumeOperatorRequest { id };
-            told(governance.resume_operator(by!(asked)).await)
+            response_text(governance.resume_operator(by!(asked)).await)
         }
-        Action::ListNames => told(signing.list_names(by!(signin::ListNamesRequest {})).await),
+        Action::ListNames => {
+            response_text(signing.list_names(by!(signin::ListNamesRequest {})).await)
+        }
         Action::EraseName => {
             let operator_id = id_from_byte(AUDITOR);
             let asked = signin::EraseNameRequest { operator_id };
-            told(signing.erase_name(by!(asked)).await)
+            response_text(signing.erase_name(by!(asked)).await)
         }
         Action::CreateKey => {
             let asked = signin::CreateKeyRequest {
                 label: "own".to_owned(),
                 life_seconds: 3_600,
             };
-            told(signing.create_key(by!(asked)).await)
+            response_text(signing.create_key(by!(asked)).await)
         }
-        Action::ListKeys => told(signing.list_keys(by!(signin::ListKeysRequest {})).await),
+        Action::ListKeys => response_text(signing.list_keys(by!(signin::ListKeysRequest {})).await),
         Action::RotateKey => {
             let asked = signin::RotateKeyRequest::default();
-            told(signing.rotate_key(by!(asked)).await)
+            response_text(signing.rotate_key(by!(asked)).await)
         }
         Action::RevokeKey => {
             let asked = signin::RevokeKeyRequest::default();
-            told(signing.revoke_key(by!(asked)).await)
+            response_text(signing.revoke_key(by!(asked)).await)
         }
         _ => return Box::pin(ask_about_others(world, operator, action)).await,
     })
@@ -544,9 +550,9 @@ async fn ask_about_others(
     let federation = parts.services.federation.clone();
     let kubernetes = parts.services.kubernetes.clone();
     let nodes = parts.services.nodes.clone();
-    macro_rules! told {
+    macro_rules! response_text {
         ($service:ident.$method:ident($message:ty)) => {
-            told(
+            response_text(
                 $service
                     .$method(world.by(operator, <$message>::default()))
                     .await,
@@ -555,70 +561,96 @@ async fn ask_about_others(
     }
     Some(match action {
         Action::CreateTpmEnrolments => {
-            told!(nodes.create_tpm_enrolments(node::CreateTpmEnrolmentsRequest))
+            response_text!(nodes.create_tpm_enrolments(node::CreateTpmEnrolmentsRequest))
         }
         Action::ConnectKubernetesCluster => {
-            told!(kubernetes.connect_cluster(k8s::ConnectClusterRequest))
+            response_text!(kubernetes.connect_cluster(k8s::ConnectClusterRequest))
         }
-        Action::ListKubernetesClusters => told!(kubernetes.list_clusters(k8s::ListClustersRequest)),
+        Action::ListKubernetesClusters => {
+            response_text!(kubernetes.list_clusters(k8s::ListClustersRequest))
+        }
         Action::DeleteKubernetesCluster => {
-            told!(kubernetes.delete_cluster(k8s::DeleteClusterRequest))
+            response_text!(kubernetes.delete_cluster(k8s::DeleteClusterRequest))
         }
-        Action::GetTpmEnrolment => told!(nodes.get_tpm_enrolment(node::GetTpmEnrolmentRequest)),
+        Action::GetTpmEnrolment => {
+            response_text!(nodes.get_tpm_enrolment(node::GetTpmEnrolmentRequest))
+        }
         Action::ListTpmEnrolments => {
-            told!(nodes.list_tpm_enrolments(node::ListTpmEnrolmentsRequest))
+            response_text!(nodes.list_tpm_enrolments(node::ListTpmEnrolmentsRequest))
         }
         Action::DeleteTpmEnrolment => {
-            told!(nodes.delete_tpm_enrolment(node::DeleteTpmEnrolmentRequest))
+            response_text!(nodes.delete_tpm_enrolment(node::DeleteTpmEnrolmentRequest))
         }
-        Action::ReadmitInstance => told!(nodes.readmit_instance(node::ReadmitInstanceRequest)),
-        Action::AppendBundle => told!(bundle.append_bundle(bundles::AppendBundleRequest)),
+        Action::ReadmitInstance => {
+            response_text!(nodes.readmit_instance(node::ReadmitInstanceRequest))
+        }
+        Action::AppendBundle => response_text!(bundle.append_bundle(bundles::AppendBundleRequest)),
         Action::BatchCreateFederatedBundle => {
-            told!(bundle.batch_create_federated_bundle(bundles::BatchCreateFederatedBundleRequest))
+            response_text!(
+                bundle.batch_create_federated_bundle(bundles::BatchCreateFederatedBundleRequest)
+            )
         }
         Action::BatchUpdateFederatedBundle => {
-            told!(bundle.batch_update_federated_bundle(bundles::BatchUpdateFederatedBundleRequest))
+            response_text!(
+                bundle.batch_update_federated_bundle(bundles::BatchUpdateFederatedBundleRequest)
+            )
         }
         Action::BatchSetFederatedBundle => {
-            told!(bundle.batch_set_federated_bundle(bundles::BatchSetFederatedBundleRequest))
+            response_text!(
+                bundle.batch_set_federated_bundle(bundles::BatchSetFederatedBundleRequest)
+            )
         }
         Action::BatchDeleteFederatedBundle => {
-            told!(bundle.batch_delete_federated_bundle(bundles::BatchDeleteFederatedBundleRequest))
+            response_text!(
+                bundle.batch_delete_federated_bundle(bundles::BatchDeleteFederatedBundleRequest)
+            )
         }
         Action::ListFederationRelationships => {
-            told!(domain.list_federation_relationships(domains::ListFederationRelationshipsRequest))
+            response_text!(
+                domain.list_federation_relationships(domains::ListFederationRelationshipsRequest)
+            )
         }
         Action::GetFederationRelationship => {
-            told!(domain.get_federation_relationship(domains::GetFederationRelationshipRequest))
+            response_text!(
+                domain.get_federation_relationship(domains::GetFederationRelationshipRequest)
+            )
         }
         Action::BatchCreateFederationRelationship => {
-            told!(domain.batch_create_federation_relationship(
+            response_text!(domain.batch_create_federation_relationship(
                 domains::BatchCreateFederationRelationshipRequest
             ))
         }
         Action::BatchUpdateFederationRelationship => {
-            told!(domain.batch_update_federation_relationship(
+            response_text!(domain.batch_update_federation_relationship(
                 domains::BatchUpdateFederationRelationshipRequest
             ))
         }
         Action::BatchDeleteFederationRelationship => {
-            told!(domain.batch_delete_federation_relationship(
+            response_text!(domain.batch_delete_federation_relationship(
                 domains::BatchDeleteFederationRelationshipRequest
             ))
         }
-        Action::RefreshBundle => told!(domain.refresh_bundle(domains::RefreshBundleRequest)),
+        Action::RefreshBundle => {
+            response_text!(domain.refresh_bundle(domains::RefreshBundleRequest))
+        }
         Action::GetJwtAuthorityState => {
-            told!(authority.get_jwt_authority_state(authorities::GetJwtAuthorityStateRequest))
+            response_text!(
+                authority.get_jwt_authority_state(authorities::GetJwtAuthorityStateRequest)
+            )
         }
         Action::GetX509AuthorityState => {
-            told!(authority.get_x509_authority_state(authorities::GetX509AuthorityStateRequest))
+            response_text!(
+                authority.get_x509_authority_state(authorities::GetX509AuthorityStateRequest)
+            )
         }
-        Action::GetInvitation => told!(federation.get_invitation(federation::GetInvitationRequest)),
+        Action::GetInvitation => {
+            response_text!(federation.get_invitation(federation::GetInvitationRequest))
+        }
         Action::ListFederatedDomains => {
-            told!(federation.list_domains(federation::ListDomainsRequest))
+            response_text!(federation.list_domains(federation::ListDomainsRequest))
         }
         Action::RemoveFederatedDomain => {
-            told!(federation.remove_domain(federation::RemoveDomainRequest))
+            response_text!(federation.remove_domain(federation::RemoveDomainRequest))
         }
         _ => return ask_of_compliance(world, operator, action).await,
     })
@@ -642,26 +674,26 @@ async fn ask_of_compliance(
                 kind: "soc2".to_owned(),
                 sha256: vec![1; 32],
             };
-            told(service.record_report(by!(asked)).await)
+            response_text(service.record_report(by!(asked)).await)
         }
         Action::ConfirmGrant => {
             let asked = compliance::ConfirmGrantRequest {
                 id: id_from_byte(AUDITOR),
                 review_by_ms: i64::MAX,
             };
-            told(service.confirm_grant(by!(asked)).await)
+            response_text(service.confirm_grant(by!(asked)).await)
         }
         Action::OpenIncident => {
             let asked = compliance::OpenIncidentRequest::default();
-            told(service.open_incident(by!(asked)).await)
+            response_text(service.open_incident(by!(asked)).await)
         }
         Action::ChangeIncident => {
             let asked = compliance::ChangeIncidentRequest::default();
-            told(service.change_incident(by!(asked)).await)
+            response_text(service.change_incident(by!(asked)).await)
         }
         Action::ListIncidents => {
             let asked = compliance::ListIncidentsRequest::default();
-            told(service.list_incidents(by!(asked)).await)
+            response_text(service.list_incidents(by!(asked)).await)
         }
         _ => return ask_of_approvals(world, operator, action).await,
     })
@@ -676,74 +708,82 @@ async fn ask_of_approvals(
     let approvals = world.server.services.approvals.clone();
     let exchange = world.server.services.exchange.clone();
     let id = id_from_byte(AUDITOR);
-    macro_rules! told {
+    macro_rules! response_text {
         ($service:ident.$method:ident($message:expr)) => {
-            told($service.$method(world.by(operator, $message)).await)
+            response_text($service.$method(world.by(operator, $message)).await)
         };
     }
     Some(match action {
-        Action::GetApprovalRule => told!(approvals.get_rule(approval::GetRuleRequest {})),
+        Action::GetApprovalRule => response_text!(approvals.get_rule(approval::GetRuleRequest {})),
         Action::ChangeApprovalRule => {
-            told!(approvals.change_rule(approval::ChangeRuleRequest::default()))
+            response_text!(approvals.change_rule(approval::ChangeRuleRequest::default()))
         }
         Action::ListRequests => {
-            told!(approvals.list_requests(approval::ListRequestsRequest::default()))
+            response_text!(approvals.list_requests(approval::ListRequestsRequest::default()))
         }
         Action::CheckRequests => {
-            told!(approvals.check_requests(approval::CheckRequestsRequest::default()))
+            response_text!(approvals.check_requests(approval::CheckRequestsRequest::default()))
         }
-        Action::GetRequest => told!(approvals.get_request(approval::GetRequestRequest { id })),
+        Action::GetRequest => {
+            response_text!(approvals.get_request(approval::GetRequestRequest { id }))
+        }
         Action::ApproveRequest => {
             let asked = approval::ApproveRequest {
                 id,
                 ..approval::ApproveRequest::default()
             };
-            told!(approvals.approve(asked))
+            response_text!(approvals.approve(asked))
         }
-        Action::DenyRequest => told!(approvals.deny(approval::DenyRequest { id })),
+        Action::DenyRequest => response_text!(approvals.deny(approval::DenyRequest { id })),
         // It only asks, and nobody is asked while approvals are off.
         Action::Elevate => {
             let asked = approval::ElevateRequest::default();
-            let refused = told!(approvals.elevate(asked));
+            let refused = response_text!(approvals.elevate(asked));
             assert!(refused.is_err());
             Err(Code::PermissionDenied)
         }
         Action::AddAuthenticator => {
-            told!(approvals.add_authenticator(approval::AddAuthenticatorRequest::default()))
+            response_text!(
+                approvals.add_authenticator(approval::AddAuthenticatorRequest::default())
+            )
         }
         Action::ListAuthenticators => {
-            told!(approvals.list_authenticators(approval::ListAuthenticatorsRequest {}))
+            response_text!(approvals.list_authenticators(approval::ListAuthenticatorsRequest {}))
         }
         Action::WithdrawAuthenticator => {
             let asked = approval::WithdrawAuthenticatorRequest { id };
-            told!(approvals.withdraw_authenticator(asked))
+            response_text!(approvals.withdraw_authenticator(asked))
         }
-        Action::GetPolicy => told!(approvals.get_policy(approval::GetPolicyRequest {})),
+        Action::GetPolicy => response_text!(approvals.get_policy(approval::GetPolicyRequest {})),
         Action::ChangePolicy => {
-            told!(approvals.change_policy(approval::ChangePolicyRequest::default()))
+            response_text!(approvals.change_policy(approval::ChangePolicyRequest::default()))
         }
-        Action::PutIssuer => told!(exchange.put_issuer(exchanges::PutIssuerRequest::default())),
+        Action::PutIssuer => {
+            response_text!(exchange.put_issuer(exchanges::PutIssuerRequest::default()))
+        }
         Action::RemoveIssuer => {
-            told!(exchange.remove_issuer(exchanges::RemoveIssuerRequest::default()))
+            response_text!(exchange.remove_issuer(exchanges::RemoveIssuerRequest::default()))
         }
-        Action::ListIssuers => told!(exchange.list_issuers(exchanges::ListIssuersRequest {})),
+        Action::ListIssuers => {
+            response_text!(exchange.list_issuers(exchanges::ListIssuersRequest {}))
+        }
         Action::CreateDelegation => {
             let asked = exchanges::CreateDelegationRequest {
                 program: spiffe_id_text(&format!("/{OTHERS}/web")),
                 audience: "https://api.example.org".to_owned(),
                 ..Default::default()
             };
-            told!(exchange.create_delegation(asked))
+            response_text!(exchange.create_delegation(asked))
         }
         Action::ListDelegations => {
-            told!(exchange.list_delegations(exchanges::ListDelegationsRequest {}))
+            response_text!(exchange.list_delegations(exchanges::ListDelegationsRequest {}))
         }
         Action::EndDelegation => {
             let asked = exchanges::EndDelegationRequest {
                 program: spiffe_id_text(&format!("/{OTHERS}/web")),
                 audience: String::new(),
             };
-            told!(exchange.end_delegation(asked))
+            response_text!(exchange.end_delegation(asked))
         }
         _ => return ask_for_secrets(world, operator, action).await,
     })
@@ -757,9 +797,9 @@ async fn ask_for_secrets(
 ) -> Option<Result<String, Code>> {
     let service = world.server.services.secrets.clone();
     let (name, entry_id) = (format!("{OTHERS}-key"), "web".to_owned());
-    macro_rules! told {
+    macro_rules! response_text {
         ($method:ident($message:expr)) => {
-            told(service.$method(world.by(operator, $message)).await)
+            response_text(service.$method(world.by(operator, $message)).await)
         };
     }
     Some(match action {
@@ -770,7 +810,7 @@ async fn ask_for_secrets(
                 value: b"s".to_vec(),
                 ..secrets::CreateSecretRequest::default()
             };
-            told!(create_secret(asked))
+            response_text!(create_secret(asked))
         }
         Action::UpdateSecret => {
             let asked = secrets::UpdateSecretRequest {
@@ -778,13 +818,17 @@ async fn ask_for_secrets(
                 value: Some(b"s".to_vec()),
                 ..secrets::UpdateSecretRequest::default()
             };
-            told!(update_secret(asked))
+            response_text!(update_secret(asked))
         }
-        Action::DeleteSecret => told!(delete_secret(secrets::DeleteSecretRequest { name })),
-        Action::ListSecrets => told!(list_secrets(secrets::ListSecretsRequest {})),
-        Action::AllowEntry => told!(allow_entry(secrets::AllowEntryRequest { name, entry_id })),
+        Action::DeleteSecret => {
+            response_text!(delete_secret(secrets::DeleteSecretRequest { name }))
+        }
+        Action::ListSecrets => response_text!(list_secrets(secrets::ListSecretsRequest {})),
+        Action::AllowEntry => {
+            response_text!(allow_entry(secrets::AllowEntryRequest { name, entry_id }))
+        }
         Action::WithdrawEntry => {
-            told!(withdraw_entry(secrets::WithdrawEntryRequest {
+            response_text!(withdraw_entry(secrets::WithdrawEntryRequest {
                 name,
                 entry_id
             }))
@@ -976,7 +1020,7 @@ async fn spires_clients_and_admins_by_entry_notice_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn governance_begins_at_a_server_and_says_how_it_stands() {
+async fn governance_is_enabled_locally_and_reports_its_status() {
     let world = World::new().await;
     let service = world.server.services.governance.clone();
     let first = Some(grant(7, &["a:b"], Role::Admin, "/"));

@@ -106,7 +106,7 @@ async fn a_jwt_key_is_prepared_activated_tainted_and_revoked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_nobody_sees_no_authority_and_without_one_above_none_is_withdrawn() {
+async fn anonymous_reads_and_upstream_taints_without_an_upstream_are_refused() {
     let server = Box::pin(TestServer::issuing(false)).await;
     let service = server.services.local_authority.clone();
     let asked = anonymous_request(wire::GetJwtAuthorityStateRequest {});

@@ -100,8 +100,8 @@ struct Session {
     agent: AgentCaller,
     begin: wire::agent_message::Begin,
     messages: Streaming<wire::AgentMessage>,
-    told: AgentSyncState,
-    told_stale: bool,
+    sync_state: AgentSyncState,
+    reported_stale: bool,
     large_update: Option<LargeUpdatePermit>,
     /// Whether the agent has been notified of its ban or eviction.
     is_finished: bool,
@@ -128,8 +128,8 @@ impl Session {
             agent,
             begin,
             messages,
-            told: AgentSyncState::default(),
-            told_stale: false,
+            sync_state: AgentSyncState::default(),
+            reported_stale: false,
             large_update: None,
             is_finished: false,
             heartbeat_at: None,
@@ -147,8 +147,8 @@ impl Session {
         drop(turn);
         let read = match opened {
             Ok(opened) => {
-                let (told, news) = opened.map_err(|_| ApiError::ServerBehind)?;
-                session.told = told;
+                let (sync_state, news) = opened.map_err(|_| ApiError::ServerBehind)?;
+                session.sync_state = sync_state;
                 Ok(Some(news))
             }
             Err(error) => Err(error),
@@ -183,7 +183,7 @@ impl Session {
 
     fn heartbeat(&self) -> Body {
         // A server whose own clock is wrong reports itself as stale.
-        let now = (!self.told_stale).then(|| self.guard.host.clock.now());
+        let now = (!self.reported_stale).then(|| self.guard.host.clock.now());
         Body::Heartbeat(wire::Heartbeat {
             interval_ms: HEARTBEAT_INTERVAL_MS,
             time_ms: now.map_or(0, Timestamp::unix_millis),
@@ -223,7 +223,7 @@ impl Session {
                 ))?,
             }
             // The turn may have started on the agent's previous stream.
-            if self.told.set_turn(self.subscription.has_turn()) {
+            if self.sync_state.set_turn(self.subscription.has_turn()) {
                 return Ok(Wake::Change);
             }
         }
@@ -246,10 +246,11 @@ impl Session {
     }
 
     async fn next_messages(&mut self) -> Result<Outgoing, ApiError> {
-        self.told.set_turn(self.subscription.has_turn());
+        self.sync_state.set_turn(self.subscription.has_turn());
         let next = |state: &State, now| {
             let shared = self.push_streams.shared_update(state);
-            self.told.next_update(state, shared, &self.agent.id, now)
+            self.sync_state
+                .next_update(state, shared, &self.agent.id, now)
         };
         let read = self.stream_caller.read(&self.guard, next).await;
         self.messages_for(read)
@@ -267,20 +268,20 @@ impl Session {
             }
         };
         self.push_streams
-            .count_visited(self.told.take_entries_visited());
+            .count_visited(self.sync_state.take_entries_visited());
         self.large_update = self.admit(news.as_ref().map_or(0, AgentUpdate::size))?;
         let age = self.guard.consensus.time_since_quorum();
         let stale = self.push_streams.reports_stale(age);
         // Send the staleness status before the update, so that an agent looking for a better server can evaluate this
         // server immediately.
-        let flipped = (stale != self.told_stale).then(|| staleness(age, stale));
-        self.told_stale = stale;
+        let flipped = (stale != self.reported_stale).then(|| staleness(age, stale));
+        self.reported_stale = stale;
         self.subscription.wake_at(self.next_deadline());
         let update = news.map(|news| {
             let agents = u32::try_from(self.push_streams.agent_count()).unwrap_or(u32::MAX);
             Body::Update(wire::Update {
                 statement_spread_ms: agents.saturating_mul(STATEMENT_INTERVAL_MS),
-                key_revocations: self.told.take_key_revocations(&mut self.begin),
+                key_revocations: self.sync_state.take_key_revocations(&mut self.begin),
                 ..news.into_wire()
             })
         });
@@ -299,8 +300,10 @@ impl Session {
         // be closed.
         let svid_expiry = self.stream_caller.svid_expiry().unwrap_or(soon);
         // The hub only reports staleness changes that it observes, and it may miss a brief one.
-        let recheck = (self.told_stale != self.push_streams.was_stale()).then_some(soon);
-        let others = recheck.into_iter().chain(self.told.namesake_expiry());
+        let recheck = (self.reported_stale != self.push_streams.was_stale()).then_some(soon);
+        let others = recheck
+            .into_iter()
+            .chain(self.sync_state.name_conflict_expiry());
         others.fold(svid_expiry, Timestamp::min)
     }
 }

@@ -134,7 +134,7 @@ impl IndexWriter<'_> {
                     continue;
                 };
                 let mut summary = SegmentSummary::default();
-                leaves.iter().for_each(|leaf| summary.take_in(leaf));
+                leaves.iter().for_each(|leaf| summary.ingest(leaf));
                 if leaves.iter().any(|leaf| !leaf.erased_sha256.is_empty()) {
                     content.with_placeholders.push(offset.into());
                     summary.svids_valid_until_ms = i64::MAX;

@@ -183,7 +183,7 @@ async fn a_segment_of_an_older_release_is_scanned_until_it_is_rebuilt() {
     updater.catch_up().await.unwrap();
     index
         .indexed()
-        .shelf
+        .index_store
         .replace_segment(0, OpenSegment::default())
         .unwrap();
     let request = SearchRequest {

@@ -88,7 +88,7 @@ async fn a_line_names_its_log_and_those_that_do_not_are_continued() {
     put(&disk, PATH, &old);
     let cursor = format!(r#"{{"version":1,"log":"{ORIGIN}","next":2}}"#);
     put(&disk, CURSOR, &cursor);
-    goes_on(&disk, 2, &old, "without the log's name").await;
+    assert_resumes(&disk, 2, &old, "without the log's name").await;
     let text = text(&disk);
     let line: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
     assert_eq!(line["log"], ORIGIN);
@@ -212,12 +212,12 @@ async fn after_a_crash_nothing_is_missing_and_nothing_twice() {
         if let Some(content) = cursor {
             put(&disk, CURSOR, &content);
         }
-        goes_on(&disk, expected, kept, name).await;
+        assert_resumes(&disk, expected, kept, name).await;
     }
 }
 
 /// Checks that the sink keeps `kept` in its file, and resumes at the index `expected`.
-async fn goes_on(disk: &SimDisk, expected: u64, kept: &str, name: &str) {
+async fn assert_resumes(disk: &SimDisk, expected: u64, kept: &str, name: &str) {
     let mut sink = sink(disk);
     assert_eq!(sink.resume(ORIGIN).await.unwrap().next, expected, "{name}");
     sink.deliver(batch(expected..expected + 2)).await.unwrap();
@@ -237,7 +237,7 @@ async fn blocks_that_never_reached_the_disk_are_cut_off_with_what_follows() {
         put(&disk, PATH, file);
         let cursor = format!(r#"{{"version":1,"log":"{ORIGIN}","next":{next}}}"#);
         put(&disk, CURSOR, &cursor);
-        goes_on(&disk, next, kept, name).await;
+        assert_resumes(&disk, next, kept, name).await;
     }
 }
 

@@ -64,7 +64,7 @@ fn minted(server: &TestSigner) -> Committed<TestIntent> {
     committed(server, intent::Subject::AdminMint(intent::AdminMint {}), "")
 }
 
-fn in_touch() -> QuorumStatus {
+fn healthy_quorum() -> QuorumStatus {
     QuorumStatus {
         time_since_quorum: Some(Duration::ZERO),
         clock: ClockState::Good(ClockOffset(0)),
@@ -83,12 +83,12 @@ fn rechecked(
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_word_from_the_quorum_for_a_second_nothing_is_signed() {
+async fn nothing_is_signed_after_a_second_without_quorum_contact() {
     let fixture = TestSigner::issuing(false).await;
     let after = |time_since_quorum| {
         let contact = QuorumStatus {
             time_since_quorum,
-            ..in_touch()
+            ..healthy_quorum()
         };
         rechecked(&fixture, &minted(&fixture), contact)
     };
@@ -107,9 +107,9 @@ async fn an_acceptance_of_more_than_five_seconds_ago_is_not_signed() {
     let fixture = TestSigner::issuing(false).await;
     let committed = minted(&fixture);
     tokio::time::advance(Duration::from_secs(5)).await;
-    rechecked(&fixture, &committed, in_touch()).unwrap();
+    rechecked(&fixture, &committed, healthy_quorum()).unwrap();
     tokio::time::advance(Duration::from_millis(1)).await;
-    let refused = rechecked(&fixture, &committed, in_touch());
+    let refused = rechecked(&fixture, &committed, healthy_quorum());
     assert!(
         matches!(refused, Err(ReleaseError::AcceptedIntentTooOld(_))),
         "{refused:?}"
@@ -122,7 +122,7 @@ async fn a_server_whose_clock_is_not_known_to_be_good_does_not_sign() {
     let with = |clock| {
         let contact = QuorumStatus {
             clock,
-            ..in_touch()
+            ..healthy_quorum()
         };
         rechecked(&fixture, &minted(&fixture), contact)
     };
@@ -181,7 +181,7 @@ async fn what_was_denied_after_its_acceptance_is_not_signed() {
         entry(&evicted),
         minted(&fixture),
     ] {
-        rechecked(&fixture, &one, in_touch()).unwrap();
+        rechecked(&fixture, &one, healthy_quorum()).unwrap();
     }
 
     let ban = BanAgent {
@@ -189,21 +189,21 @@ async fn what_was_denied_after_its_acceptance_is_not_signed() {
     };
     fixture.apply(Body::BanAgent(ban)).await;
     for one in [of(&banned), entry(&banned)] {
-        let why = denied(rechecked(&fixture, &one, in_touch()));
+        let why = denied(rechecked(&fixture, &one, healthy_quorum()));
         assert_eq!(why, "the agent was banned or evicted");
     }
-    rechecked(&fixture, &entry(&evicted), in_touch()).unwrap();
+    rechecked(&fixture, &entry(&evicted), healthy_quorum()).unwrap();
     let delete = DeleteEntries {
         ids: vec!["e".into()],
     };
     fixture.apply(Body::DeleteEntries(delete)).await;
-    let why = denied(rechecked(&fixture, &entry(&evicted), in_touch()));
+    let why = denied(rechecked(&fixture, &entry(&evicted), healthy_quorum()));
     assert_eq!(why, "the entry was deleted");
     let evict = EvictAgent {
         agent_id: evicted.clone(),
     };
     fixture.apply(Body::EvictAgent(evict)).await;
-    let why = denied(rechecked(&fixture, &of(&evicted), in_touch()));
+    let why = denied(rechecked(&fixture, &of(&evicted), healthy_quorum()));
     assert_eq!(why, "the agent was banned or evicted");
 }
 
@@ -216,7 +216,7 @@ async fn an_authority_that_was_tainted_after_the_acceptance_does_not_sign() {
         spread_seconds: 0,
     };
     fixture.apply(Body::TaintAuthority(taint)).await;
-    let why = denied(rechecked(&fixture, &committed, in_touch()));
+    let why = denied(rechecked(&fixture, &committed, healthy_quorum()));
     assert_eq!(why, "the authority is no longer active");
 }
 

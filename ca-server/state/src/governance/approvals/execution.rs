@@ -56,7 +56,7 @@ impl State {
         result.epoch = self.epoch();
         let stored = to_stored_result(&result, self.format_version()).encode_to_vec();
         if let Some(request) = self.approvals.requests.get_mut(id) {
-            let state = match has_done_something(&result) {
+            let state = match is_any_part_accepted(&result) {
                 true => RequestState::Done,
                 false => RequestState::Failed,
             };
@@ -217,7 +217,7 @@ pub(super) fn requester(request: &ActionRequest) -> Actor {
 }
 
 /// Returns true if the command was accepted. For a batch, at least one item must have been accepted.
-fn has_done_something(result: &CommandResult) -> bool {
+fn is_any_part_accepted(result: &CommandResult) -> bool {
     let mut items = result.items.iter();
     result.refusal() == Refusal::Unspecified
         && (result.items.is_empty() || items.any(|item| item.refusal() == Refusal::Unspecified))

@@ -171,7 +171,7 @@ impl Terminal {
             self.said.push(line.to_owned());
             return String::new();
         }
-        let goes_on = ["--watch", "--follow"]
+        let is_streaming = ["--watch", "--follow"]
             .iter()
             .any(|flag| line.contains(flag));
         let mut child = self.command(line);
@@ -182,7 +182,7 @@ impl Terminal {
             .unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
         let mut printed = String::new();
-        if goes_on {
+        if is_streaming {
             output.read_line(&mut printed).unwrap();
             drop(output);
         } else {

@@ -79,7 +79,7 @@ fn a_file_of_exports_is_known_by_its_keys() {
 }
 
 #[test]
-fn a_file_is_read_however_it_was_saved_and_doubts_are_no_errors() {
+fn a_file_is_read_however_it_was_saved_and_warnings_are_not_errors() {
     let folder = tempfile::tempdir().unwrap();
     let utf16 = |text: &str| -> Vec<u8> {
         let units = std::iter::once(0xfeff).chain(text.encode_utf16());

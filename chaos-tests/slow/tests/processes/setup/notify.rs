@@ -34,7 +34,7 @@ impl Manager {
     }
 
     /// The next message that has this line; those before it may be anything but these.
-    fn hears(&self, line: &str, not_before: &[&str]) -> String {
+    fn wait_for_message(&self, line: &str, not_before: &[&str]) -> String {
         let began = std::time::Instant::now();
         loop {
             assert!(began.elapsed() < PATIENCE, "no {line}");
@@ -50,7 +50,7 @@ impl Manager {
 }
 
 #[test]
-fn a_service_manager_hears_when_a_daemon_is_ready_reloads_lives_and_stops() {
+fn a_daemon_sends_ready_reload_watchdog_and_stop_notifications() {
     let temporary = tempfile::Builder::new().prefix("mm").tempdir().unwrap();
     let directory = temporary.path();
     assert!(DevCluster::start_in(directory, &[]).stop().success());
@@ -67,7 +67,7 @@ fn a_service_manager_hears_when_a_daemon_is_ready_reloads_lives_and_stops() {
     let (key, away) = (directory.join("keys/server-1/kek"), directory.join("kek"));
     std::fs::rename(&key, &away).unwrap();
     let (manager, sealed) = start("server-1");
-    manager.hears("STATUS=not ready: ", &["READY=1"]);
+    manager.wait_for_message("STATUS=not ready: ", &["READY=1"]);
     sealed.stop();
     std::fs::rename(&away, &key).unwrap();
     std::fs::remove_file(directory.join("server-1.notify")).unwrap();
@@ -75,23 +75,23 @@ fn a_service_manager_hears_when_a_daemon_is_ready_reloads_lives_and_stops() {
     let (server_manager, server) = start("server-1");
     let (agent_manager, agent) = start("agent");
     for (manager, daemon) in [(&server_manager, &server), (&agent_manager, &agent)] {
-        let ready = manager.hears("READY=1", &["STOPPING=1", "RELOADING=1"]);
+        let ready = manager.wait_for_message("READY=1", &["STOPPING=1", "RELOADING=1"]);
         assert!(ready.contains("STATUS=ready\n"), "{ready}");
         for _ in 0..3 {
-            manager.hears("WATCHDOG=1", &[]);
+            manager.wait_for_message("WATCHDOG=1", &[]);
         }
         send_signal(daemon.pid(), "HUP");
-        let reloading = manager.hears("RELOADING=1", &["READY=1"]);
+        let reloading = manager.wait_for_message("RELOADING=1", &["READY=1"]);
         assert!(reloading.contains("MONOTONIC_USEC="), "{reloading}");
-        manager.hears("READY=1", &["STOPPING=1"]);
+        manager.wait_for_message("READY=1", &["STOPPING=1"]);
 
         let config = directory
             .join("config")
             .join(format!("{}.toml", daemon.name));
         std::fs::write(config, "trust_domain = 7").unwrap();
         send_signal(daemon.pid(), "HUP");
-        manager.hears("RELOADING=1", &["READY=1"]);
-        let kept = manager.hears("READY=1", &["STOPPING=1"]);
+        manager.wait_for_message("RELOADING=1", &["READY=1"]);
+        let kept = manager.wait_for_message("READY=1", &["STOPPING=1"]);
         assert!(
             kept.contains("STATUS=running with the old configuration"),
             "{kept}"
@@ -102,11 +102,11 @@ fn a_service_manager_hears_when_a_daemon_is_ready_reloads_lives_and_stops() {
     let silence = Duration::from_millis(600);
     while agent_manager.0.recv_timeout(silence).is_ok() {}
     send_signal(agent.pid(), "CONT");
-    agent_manager.hears("WATCHDOG=1", &[]);
+    agent_manager.wait_for_message("WATCHDOG=1", &[]);
 
     for (manager, daemon) in [(&agent_manager, agent), (&server_manager, server)] {
         send_signal(daemon.pid(), "TERM");
-        manager.hears("STOPPING=1", &["READY=1"]);
+        manager.wait_for_message("STOPPING=1", &["READY=1"]);
         daemon.stop();
     }
 }

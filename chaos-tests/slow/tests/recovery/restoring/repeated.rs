@@ -8,8 +8,8 @@ use chaos_tests::real_processes::wait;
 use serde_json::Value;
 
 use super::{
-    SHORT, config, kept_statements, lose, own_user, renews, run, running, serves_anew, text,
-    way_back,
+    SHORT, config, kept_statements, lose, own_user, renews, run, running, suggested_rejoin_command,
+    text, wait_for_new_svid,
 };
 use chaos_tests::real_processes::setup_folder::SetupFolder;
 
@@ -57,7 +57,7 @@ fn agents_return_after_each_of_two_restores_from_one_back_up() {
             let status = cluster.run_json(&["cluster", "status"])?;
             (status["epoch"] == epoch).then_some(())
         });
-        serves_anew(&cluster);
+        wait_for_new_svid(&cluster);
         wait::wait_until("the agent keeps a statement of it", WAIT_MAX, || {
             (kept_statements(&directory, &["agent"]) != before).then_some(())
         });
@@ -99,7 +99,7 @@ fn an_agent_whose_svid_expired_in_the_outage_returns_after_the_restore() {
         (lacks_svid(&cluster) > before).then_some(())
     });
     restores(&mut cluster, &restore);
-    serves_anew(&cluster);
+    wait_for_new_svid(&cluster);
     assert!(cluster.is_running("agent"));
 }
 
@@ -121,7 +121,7 @@ fn agents_follow_a_server_that_goes_on_alone_after_a_change_of_authority() {
         &directory,
     );
     cluster.start("server-2");
-    serves_anew(&cluster);
+    wait_for_new_svid(&cluster);
     renews(&cluster);
     assert!(cluster.is_running("agent"));
 }
@@ -163,7 +163,7 @@ fn an_agent_that_missed_a_new_trust_domain_key_returns_by_what_it_suggests() {
         let is_new = status["trust_domain_key_pin"] != first["fingerprint"];
         (is_new && status["trust_domain_key_outdated"] == false).then_some(())
     });
-    let suggested = way_back(&site);
+    let suggested = suggested_rejoin_command(&site);
     let words: Vec<&str> = suggested.split(' ').collect();
     assert!(suggested.ends_with(name), "{suggested}");
     site.paste("node", &line(&site.json("a", &words)));

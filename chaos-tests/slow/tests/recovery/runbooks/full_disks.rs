@@ -42,7 +42,9 @@ fn stopped_on_small_disks() -> (Operator, Vec<SmallDisk>) {
         let data = operator.path("data", server);
         std::os::unix::fs::symlink(disk.move_folder_here(&data, "data"), &data).unwrap();
     }
-    operator.stands_for.insert("30d".into(), "1s".into());
+    operator
+        .placeholder_values
+        .insert("30d".into(), "1s".into());
     (operator, disks)
 }
 
@@ -70,15 +72,15 @@ fn servers_whose_disks_are_all_full_come_back_on_the_same_disks() {
         let has_shrunk = || (leaf_bytes(disk) < before / 2).then_some(());
         wait_until("the audit log shrinks", WAIT_MAX, has_shrunk);
     }
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
     operator.types("mintmark audit verify", "server-3");
 }
 
 #[test]
-fn servers_keep_the_last_of_their_disks_for_the_operator() {
+fn servers_reserve_disk_space_for_operator_commands() {
     let (mut operator, disks) = stopped_on_small_disks();
     SERVERS.iter().for_each(|server| operator.starts(server));
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
     for disk in &disks {
         let space = OsDisk.space(&disk.root()).unwrap();
         let length = space.free_bytes - space.total_bytes / 110;
@@ -101,5 +103,5 @@ fn servers_keep_the_last_of_their_disks_for_the_operator() {
     assert!(operator.cluster.fetch_svids().unwrap_or_default().len() <= served);
     disks.iter().for_each(SmallDisk::free_blocks);
     operator.cluster.wait_until_entry_served(&entry);
-    operator.ends_well("server-1", 3);
+    operator.wait_until_recovered("server-1", 3);
 }

@@ -8,7 +8,7 @@ use crate::sim::run::{Simulation, server_names};
 use crate::sim::server::{BACKUP_DIRECTORY, BACKUP_KEY};
 
 #[derive(Default)]
-pub(super) struct BackupShelf {
+pub(super) struct StoredBackups {
     /// The content, and the cluster's pin at that time.
     pub(super) latest: (Vec<u8>, String),
     /// The files from the periods with a wrong clock.

@@ -38,7 +38,7 @@ fn refused(admission: &ConnectionAdmission, reason: &'static str) -> u64 {
 }
 
 #[test]
-fn one_user_cannot_take_the_places_of_another() {
+fn one_user_cannot_take_the_slots_of_another() {
     let admission = admission(ConnectionLimits {
         max_connections: 3,
         ..small()
@@ -56,7 +56,7 @@ fn one_user_cannot_take_the_places_of_another() {
 }
 
 #[test]
-fn a_user_with_a_range_of_ids_cannot_take_all_places() {
+fn a_user_with_a_range_of_ids_cannot_take_all_slots() {
     let admission = admission(small());
     let many = (0..16).filter_map(|id| admission.admit(&local(131_072 + id), false));
     let many: Vec<_> = many.collect();
@@ -68,7 +68,7 @@ fn a_user_with_a_range_of_ids_cannot_take_all_places() {
 }
 
 #[test]
-fn one_address_cannot_take_the_places_of_another() {
+fn one_address_cannot_take_the_slots_of_another() {
     let admission = admission(small());
     for (address, same) in [
         ("192.0.2.1", "::ffff:192.0.2.1"),
@@ -86,7 +86,7 @@ fn one_address_cannot_take_the_places_of_another() {
 }
 
 #[test]
-fn places_are_kept_for_clients_with_a_certificate() {
+fn slots_are_reserved_for_clients_with_a_certificate() {
     let admission = admission(small());
     let pki = TestCa::new();
     let agent = |name| [pki.certificate(name)];
@@ -139,7 +139,7 @@ fn a_pod_has_one_quota_regardless_of_its_user_ids() {
 }
 
 #[test]
-fn freed_places_leave_no_trace() {
+fn released_slots_leave_no_state() {
     let admission = admission(small());
     let certificate = TestCa::new().certificate("agent");
     let mut agent = admission.admit(&at("192.0.2.1"), true).unwrap();
@@ -156,7 +156,7 @@ fn freed_places_leave_no_trace() {
 }
 
 #[test]
-fn the_bytes_of_one_client_are_not_those_of_another() {
+fn byte_quotas_are_per_client() {
     let admission = admission(ConnectionLimits {
         max_request_bytes: 1600,
         max_request_bytes_per_client: 300,

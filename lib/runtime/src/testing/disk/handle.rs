@@ -35,8 +35,8 @@ impl FileReader {
 
 impl io::Read for FileReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let mut platter = self.disk.live()?;
-        let bytes = platter.read(&self.path, self.file, self.position, out.len() as u64)?;
+        let mut model = self.disk.live()?;
+        let bytes = model.read(&self.path, self.file, self.position, out.len() as u64)?;
         out[..bytes.len()].copy_from_slice(&bytes);
         self.position += bytes.len() as u64;
         Ok(bytes.len())
@@ -45,7 +45,7 @@ impl io::Read for FileReader {
 
 impl Drop for FileReader {
     fn drop(&mut self) {
-        self.disk.platter().close(self.disk.life, self.file);
+        self.disk.model().close(self.disk.life, self.file);
     }
 }
 
@@ -72,8 +72,8 @@ impl DiskLock for HeldLock {}
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
-        let mut platter = self.disk.platter();
-        platter.release_lock(self.kind, &self.path, self.id);
+        let mut model = self.disk.model();
+        model.release_lock(self.kind, &self.path, self.id);
     }
 }
 
@@ -103,7 +103,7 @@ impl SimStore {
 
 impl Drop for SimStore {
     fn drop(&mut self) {
-        self.disk.platter().close(self.disk.life, self.file);
+        self.disk.model().close(self.disk.life, self.file);
     }
 }
 
@@ -113,8 +113,8 @@ impl StorageBackend for SimStore {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut platter = self.disk.live()?;
-        let bytes = platter.read(&self.path, self.file, offset, out.len() as u64)?;
+        let mut model = self.disk.live()?;
+        let bytes = model.read(&self.path, self.file, offset, out.len() as u64)?;
         if bytes.len() < out.len() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
