@@ -46,12 +46,11 @@ impl ClientContext {
 
     /// Opens a file, or standard input for `-`, for streaming.
     pub fn open(&self, path: &Path) -> Result<BufReader<Box<dyn Read + Send>>, Failure> {
-        let input: Box<dyn Read + Send> = match path.as_os_str() == "-" {
-            true => Box::new(std::io::stdin()),
-            false => {
-                let opened = self.host.disk.open_read(path);
-                opened.map_err(|e| unreadable(path, &e))?
-            }
+        let input: Box<dyn Read + Send> = if path.as_os_str() == "-" {
+            Box::new(std::io::stdin())
+        } else {
+            let opened = self.host.disk.open_read(path);
+            opened.map_err(|e| unreadable(path, &e))?
         };
         Ok(BufReader::new(input))
     }

@@ -308,14 +308,15 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
     if let Some(ServerFailure { server, status, .. }) = unverified {
         let what = format!("cannot authenticate {server} as a server of this trust domain");
         let failure = Failure::new(code::SERVER_UNTRUSTED, what);
-        let failure = match lacks_required_algorithm(status) {
-            true => failure
+        let failure = if lacks_required_algorithm(status) {
+            failure
                 .with_reason("it has no ML-DSA SVID, or does not support X25519MLKEM768")
                 .with_next_step(
                     "run `mintmark doctor` on that server; if the cluster has left `--pq full`, use a context or a \
                      classical identity",
-                ),
-            false => failure.with_reason(describe_with_causes(status)),
+                )
+        } else {
+            failure.with_reason(describe_with_causes(status))
         };
         return NoServerReached {
             failure,

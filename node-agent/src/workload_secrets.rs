@@ -177,9 +177,10 @@ fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
 /// Returns the delay before the next poll, which is urgent while a first value or a possible withdrawal awaits the
 /// servers' response. A failure alone does not shorten it, since that would multiply the load on struggling servers.
 pub(crate) fn poll_interval(host: &Host, is_urgent: bool) -> Duration {
-    match is_urgent {
-        true => jittered(RETRY_MAX, draw_u64(host.entropy.as_ref())),
-        false => SECRET_POLL_INTERVAL,
+    if is_urgent {
+        jittered(RETRY_MAX, draw_u64(host.entropy.as_ref()))
+    } else {
+        SECRET_POLL_INTERVAL
     }
 }
 

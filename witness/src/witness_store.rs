@@ -172,12 +172,13 @@ impl WitnessStore {
         let note = SignedNote::parse(&text).map_err(|error| wrong(&error))?;
         let signed = key.verify_text(&note).map_err(|error| wrong(&error))?;
         let checkpoint = Checkpoint::parse(signed).map_err(|error| wrong(&error))?;
-        match checkpoint.origin == log {
-            true => Ok(Some(checkpoint)),
-            false => Err(damaged(
+        if checkpoint.origin == log {
+            Ok(Some(checkpoint))
+        } else {
+            Err(damaged(
                 &path,
                 format!("it belongs to the log {}", checkpoint.origin),
-            )),
+            ))
         }
     }
 

@@ -137,9 +137,10 @@ fn panel(sweep: &Sweep, title: &str, series: &[Points]) -> Option<String> {
         all().map(|point| point.0).reduce(f64::min)?,
         all().map(|point| point.0).reduce(f64::max)?,
     );
-    let x_ticks = match sweep.is_logarithmic {
-        true => decades(x_min, x_max),
-        false => ticks(x_max),
+    let x_ticks = if sweep.is_logarithmic {
+        decades(x_min, x_max)
+    } else {
+        ticks(x_max)
     };
     let y_ticks = ticks(all().map(|point| point.1).reduce(f64::max)?);
     let scale = |x: f64| if sweep.is_logarithmic { x.log10() } else { x };

@@ -489,9 +489,10 @@ fn the_table_of_roles_and_scopes() {
         let view = permit.view(&cluster.state);
         let (shown, _) = view.next_entries(None, usize::MAX);
         let shown: BTreeSet<_> = shown.iter().map(|one| one.id.as_str()).collect();
-        let expected: BTreeSet<_> = match role.can_be_scoped() {
-            true => seen_by_acme.into(),
-            false => entries.map(|(name, ..)| name).into(),
+        let expected: BTreeSet<_> = if role.can_be_scoped() {
+            seen_by_acme.into()
+        } else {
+            entries.map(|(name, ..)| name).into()
         };
         assert_eq!(shown, expected, "{role}");
         for (name, path, parent) in entries {

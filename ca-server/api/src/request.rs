@@ -404,10 +404,11 @@ impl RequestGuard {
     /// # Errors
     /// Returns `ApiError::StaleState` after one second without a quorum.
     pub fn check_roles_fresh(&self, permit: &Permit) -> Result<(), ApiError> {
-        match permit.is_granted_by_role() {
+        if permit.is_granted_by_role() {
             // This limit is not relaxed for distant servers.
-            true => Self::fresh_within(self.consensus.state_age(), ROLES_STALE_AFTER),
-            false => Ok(()),
+            Self::fresh_within(self.consensus.state_age(), ROLES_STALE_AFTER)
+        } else {
+            Ok(())
         }
     }
 

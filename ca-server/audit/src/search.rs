@@ -320,9 +320,10 @@ impl SearchIndex {
 
     fn segments(&self, bounds: &Range<u64>) -> Range<u64> {
         let leaves_per_segment = u64::from(self.leaves_per_segment.max(1));
-        match bounds.is_empty() {
-            true => 0..0,
-            false => bounds.start / leaves_per_segment..bounds.end.div_ceil(leaves_per_segment),
+        if bounds.is_empty() {
+            0..0
+        } else {
+            bounds.start / leaves_per_segment..bounds.end.div_ceil(leaves_per_segment)
         }
     }
 

@@ -108,9 +108,10 @@ impl<S: ReplicatedState> LeafBackfill<S> {
 
     /// Returns true if lost leaves were replaced, in which case the caller should check for further gaps.
     async fn round(&mut self, turn: usize) -> bool {
-        let gap = match self.is_due() {
-            true => self.fill(turn).await,
-            false => None,
+        let gap = if self.is_due() {
+            self.fill(turn).await
+        } else {
+            None
         };
         self.lost.update(gap.as_ref()).await
     }
@@ -144,9 +145,10 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         let status = self.status.get();
         Some(MissingLeaves {
             // The peers have reported nothing about later leaves.
-            leaves: match members.is_empty() {
-                true => start..end,
-                false => start..start.saturating_add(1),
+            leaves: if members.is_empty() {
+                start..end
+            } else {
+                start..start.saturating_add(1)
             },
             unreachable_members: unreachable_members
                 .map(|member| member.address.clone())

@@ -117,9 +117,10 @@ impl StreamSubscription {
     /// Queues the agent for a turn to renew its tainted SVIDs, or ends its turn if it has none left.
     pub fn record_renewals(&self, acknowledge: &Acknowledge) {
         let turns = &mut self.push_streams.lock().turns;
-        match acknowledge.holds_nothing_tainted {
-            true => turns.finish(self.id, &self.agent),
-            false => turns.request(self.id, &self.agent, acknowledge.svid_count),
+        if acknowledge.holds_nothing_tainted {
+            turns.finish(self.id, &self.agent)
+        } else {
+            turns.request(self.id, &self.agent, acknowledge.svid_count)
         }
         if turns.is_wave_due() {
             self.push_streams.0.hub_waker.wake();

@@ -110,9 +110,10 @@ impl SharedUpdateCache {
                 let is_changed = changed.is_some();
                 let privileged_ids = changed.map_or_else(|| Arc::clone(known), Arc::new);
                 let next = SharedUpdate::new(state, Some(&previous), privileged_ids);
-                match is_changed || next.urgency_since(&previous).is_some() {
-                    true => Arc::new(next),
-                    false => previous,
+                if is_changed || next.urgency_since(&previous).is_some() {
+                    Arc::new(next)
+                } else {
+                    previous
                 }
             }
             None => Arc::new(SharedUpdate::new(state, None, privileged_ids(state).into())),

@@ -180,9 +180,10 @@ fn serve_bundle(server: &BundleEndpointServer, with_ml_dsa: bool) -> Response {
                 (header::CONTENT_TYPE, "application/json"),
                 (header::CACHE_CONTROL, "no-cache"),
             ];
-            let document = match with_ml_dsa {
-                true => bundle.to_post_quantum_document(),
-                false => bundle.to_classical_document(),
+            let document = if with_ml_dsa {
+                bundle.to_post_quantum_document()
+            } else {
+                bundle.to_classical_document()
             };
             let pin = pin.map(|pin| [(PIN_HEADER, hex::encode(pin))]);
             (headers, pin, document).into_response()

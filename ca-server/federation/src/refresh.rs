@@ -84,13 +84,13 @@ struct FetchTarget {
 impl FetchTarget {
     fn from_state(state: &State, trust_domain: &TrustDomain) -> Option<Self> {
         let known = state.federated_domain(trust_domain)?;
-        let endpoint_trust_bundle =
-            known
-                .endpoint_domain()
-                .and_then(|domain| match state.trust_domain() == Some(domain) {
-                    true => state.trust_bundle(),
-                    false => state.federated_domain(domain)?.stored_bundle().cloned(),
-                });
+        let endpoint_trust_bundle = known.endpoint_domain().and_then(|domain| {
+            if state.trust_domain() == Some(domain) {
+                state.trust_bundle()
+            } else {
+                state.federated_domain(domain)?.stored_bundle().cloned()
+            }
+        });
         let record = known.record();
         Some(Self {
             trust_domain: trust_domain.clone(),
@@ -165,9 +165,10 @@ impl BundleRefresher {
         let bundle = &Bundle {
             sequence: fetched.bundle.sequence.or(stored_sequence),
             // During an upgrade, the classical roots must keep rotating.
-            post_quantum: match target.can_store_ml_dsa {
-                true => fetched.bundle.post_quantum.clone(),
-                false => Vec::new(),
+            post_quantum: if target.can_store_ml_dsa {
+                fetched.bundle.post_quantum.clone()
+            } else {
+                Vec::new()
             },
             ..fetched.bundle.clone()
         };
@@ -372,9 +373,10 @@ impl FetchPlan {
         is_refreshed: bool,
         draw: u64,
     ) {
-        self.failures = match is_refreshed {
-            true => 0,
-            false => self.failures.saturating_add(1),
+        self.failures = if is_refreshed {
+            0
+        } else {
+            self.failures.saturating_add(1)
         };
         let delay = next_fetch_delay(known, self.failures, draw);
         self.next = RenewalTimer::start(clock, delay);

@@ -95,9 +95,10 @@ pub(crate) fn expected_revocation(
         .count();
     let count = |agents: usize| u32::try_from(agents).unwrap_or(u32::MAX);
     let total = elapsed.saturating_mul(count(done.saturating_add(awaited)));
-    let renewals = match elapsed < SVID_REPLACEMENT_PERIOD_MIN {
-        true => expected_renewal_time(state, old, now),
-        false => total.checked_div(count(done)).unwrap_or(total),
+    let renewals = if elapsed < SVID_REPLACEMENT_PERIOD_MIN {
+        expected_renewal_time(state, old, now)
+    } else {
+        total.checked_div(count(done)).unwrap_or(total)
     };
     let end = tainted_at.saturating_add(renewals.max(SVID_REPLACEMENT_PERIOD_MIN));
     end.saturating_add(REVOCATION_GRACE)

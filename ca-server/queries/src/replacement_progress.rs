@@ -258,9 +258,12 @@ fn activation(
 
 /// Describes the removal of the outgoing authority that stays longest.
 fn revocation(state: &State, scene: &AuthoritiesOfKind<'_>, now: Timestamp) -> PendingStep {
-    let steps = scene.older.iter().map(|old| match old.tainted {
-        true => revocation_of_tainted(state, old, now),
-        false => PendingStep::at(now.saturating_add(withdrawal_time(state, old, now))),
+    let steps = scene.older.iter().map(|old| {
+        if old.tainted {
+            revocation_of_tainted(state, old, now)
+        } else {
+            PendingStep::at(now.saturating_add(withdrawal_time(state, old, now)))
+        }
     });
     steps
         .max_by_key(|step| step.expected)
@@ -302,9 +305,10 @@ fn revocation_of_tainted(state: &State, old: &Authority, now: Timestamp) -> Pend
 fn unrenewable_until(state: &State, old: &Authority, now: Timestamp) -> Timestamp {
     let mut agents = state.agents_to_wait_for(now);
     let covers_all = old.kind() != AuthorityKind::X509 || agents.any(|node| !node.streams);
-    Timestamp::from_unix_millis(match covers_all {
-        true => old.last_svid_not_after_ms,
-        false => old.last_pod_svid_not_after_ms,
+    Timestamp::from_unix_millis(if covers_all {
+        old.last_svid_not_after_ms
+    } else {
+        old.last_pod_svid_not_after_ms
     })
 }
 
@@ -314,9 +318,10 @@ fn withdrawal_time(state: &State, old: &Authority, now: Timestamp) -> Duration {
     let time = renewals
         .max(unrenewable_until(state, old, now).since(now))
         .min(Timestamp::from_unix_millis(old.last_svid_not_after_ms).since(now));
-    match must_revoke(state, old) {
-        true => time.min(COMPROMISE_REVOCATION_WAIT),
-        false => time,
+    if must_revoke(state, old) {
+        time.min(COMPROMISE_REVOCATION_WAIT)
+    } else {
+        time
     }
 }
 

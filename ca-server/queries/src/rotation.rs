@@ -330,9 +330,10 @@ fn taint(state: &State, authority: &Authority) -> RotationStep {
 /// Returns the period over which agents would renew this authority's SVIDs if it were tainted now.
 pub(crate) fn renewal_spread(state: &State, authority: &Authority) -> Duration {
     let period = tainted_svid_replacement_period(state);
-    match must_revoke(state, authority) {
-        true => period.min(COMPROMISE_SPREAD_MAX),
-        false => period,
+    if must_revoke(state, authority) {
+        period.min(COMPROMISE_SPREAD_MAX)
+    } else {
+        period
     }
 }
 
@@ -546,11 +547,11 @@ fn late_activation_at(state: &State, active: &Authority, next: &Authority) -> Ti
 #[must_use]
 pub fn replacement_deadline(authority: &Authority) -> Timestamp {
     let validity = authority_validity(authority);
-    match authority.offline {
+    if authority.offline {
         // A sixth of an offline authority's lifetime can be years.
-        true => activation_forced_at(validity)
-            .max(validity.not_after.saturating_sub(IMPORT_LEAD_TIME / 4)),
-        false => activation_forced_at(validity),
+        activation_forced_at(validity).max(validity.not_after.saturating_sub(IMPORT_LEAD_TIME / 4))
+    } else {
+        activation_forced_at(validity)
     }
 }
 

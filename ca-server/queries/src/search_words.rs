@@ -85,9 +85,10 @@ impl SearchWords {
         let text = &mut self.buffer;
         text.clear();
         write(text);
-        match text.is_ascii() {
-            true => text.make_ascii_lowercase(),
-            false => *text = text.to_lowercase(),
+        if text.is_ascii() {
+            text.make_ascii_lowercase()
+        } else {
+            *text = text.to_lowercase();
         }
         self.words.iter().all(|word| text.contains(word.as_str()))
     }

@@ -558,9 +558,10 @@ impl StoredAuthority {
             .filter(|authority| state.is_signing_authority(&authority.id, now))
             .ok_or(IssueError::NoAuthority(authority_kind_name(kind)))?;
         let issuer = &state.settings().ok_or(IssueError::NotReady)?.jwt_issuer;
-        let (certificate, intermediates) = match is_ml_dsa {
-            true => (&authority.post_quantum_certificate, Vec::new()),
-            false => (&authority.certificate, intermediates(authority)),
+        let (certificate, intermediates) = if is_ml_dsa {
+            (&authority.post_quantum_certificate, Vec::new())
+        } else {
+            (&authority.certificate, intermediates(authority))
         };
         Ok(Self {
             id: authority.id.clone(),

@@ -114,9 +114,10 @@ impl From<mintmark_identity::tls::TlsConfigError> for StartError {
 /// Returns `code`, unless the disk is full. In that case the data is intact, and must not be reported as corrupt or as
 /// belonging to another server.
 fn code_unless_full(code: Code, error: &(dyn StdError + 'static)) -> Code {
-    match is_disk_full(error) {
-        true => code::STORE_FAILED,
-        false => code,
+    if is_disk_full(error) {
+        code::STORE_FAILED
+    } else {
+        code
     }
 }
 

@@ -559,9 +559,10 @@ fn check_revocable(authority: &Authority) -> Decision<()> {
 
 fn wrong_state(authority: &Authority, wish: &str) -> CommandRefusal {
     let state = authority_state_name(authority);
-    match authority.tainted {
-        true => CommandRefusal::tainted_in_wrong_state(&authority.id, state, wish),
-        false => CommandRefusal::wrong_state(&authority.id, state, wish),
+    if authority.tainted {
+        CommandRefusal::tainted_in_wrong_state(&authority.id, state, wish)
+    } else {
+        CommandRefusal::wrong_state(&authority.id, state, wish)
     }
 }
 

@@ -466,9 +466,10 @@ impl RegistrationEntries {
         let id = EntryId::parse(id).map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let entry = self.get(&id).filter(|entry| entry.is_live(now));
         let entry = entry.ok_or_else(|| CommandRefusal::no_entry(&id))?;
-        match entry.revision == revision {
-            true => Ok(entry),
-            false => Err(CommandRefusal::entry_changed(&id, entry.revision, revision)),
+        if entry.revision == revision {
+            Ok(entry)
+        } else {
+            Err(CommandRefusal::entry_changed(&id, entry.revision, revision))
         }
     }
 
@@ -603,9 +604,10 @@ impl State {
         if names_node && !entry.key_type.as_field().is_empty() {
             return Err(CommandRefusal::node_name_with_key_type(&entry.spiffe_id));
         }
-        match entry.key_type.is_post_quantum() && !self.issues_post_quantum() {
-            true => Err(CommandRefusal::no_post_quantum_authority(&entry.spiffe_id)),
-            false => Ok(()),
+        if entry.key_type.is_post_quantum() && !self.issues_post_quantum() {
+            Err(CommandRefusal::no_post_quantum_authority(&entry.spiffe_id))
+        } else {
+            Ok(())
         }
     }
 

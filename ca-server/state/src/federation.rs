@@ -70,9 +70,10 @@ impl From<Bundle> for FederatedBundle {
         let stored = Arc::new(bundle);
         let removed: Vec<_> = removed.iter().map(ToString::to_string).collect();
         Self {
-            served: match removed.is_empty() {
-                true => Arc::clone(&stored),
-                false => Arc::new(served),
+            served: if removed.is_empty() {
+                Arc::clone(&stored)
+            } else {
+                Arc::new(served)
             },
             stored,
             unportable_keys: limit_skipped_keys(&removed),
@@ -271,11 +272,12 @@ impl FederatedDomains {
         let others = self.by_name.values();
         let others = others.filter(|other| other.trust_domain != *domain);
         let others: usize = others.map(|other| other.record.bundle.len()).sum();
-        match others.saturating_add(size) > FEDERATED_BUNDLES_BYTES_MAX {
-            true => Err(CommandRefusal::federated_bundles_full(
+        if others.saturating_add(size) > FEDERATED_BUNDLES_BYTES_MAX {
+            Err(CommandRefusal::federated_bundles_full(
                 FEDERATED_BUNDLES_BYTES_MAX,
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }
@@ -388,11 +390,12 @@ impl State {
         let domain = TrustDomain::parse(name);
         let domain =
             domain.map_err(|error| CommandRefusal::invalid(format!("trust_domain: {error}")))?;
-        match domain == *self.require_trust_domain()? {
-            true => Err(CommandRefusal::invalid(
+        if domain == *self.require_trust_domain()? {
+            Err(CommandRefusal::invalid(
                 "a trust domain does not federate with itself",
-            )),
-            false => Ok(domain),
+            ))
+        } else {
+            Ok(domain)
         }
     }
 

@@ -128,9 +128,10 @@ pub(crate) fn secret_access_leaf_subject(name: &str, entry_id: &str) -> String {
 
 /// Returns the audit action for granting or revoking an entry's access to a secret.
 pub(crate) fn secret_access_action(allow: bool) -> &'static str {
-    match allow {
-        true => "secret.allow",
-        false => "secret.withdraw",
+    if allow {
+        "secret.allow"
+    } else {
+        "secret.withdraw"
     }
 }
 
@@ -190,9 +191,10 @@ impl State {
         let own = self
             .secrets()
             .filter(|one| reach.contains_scope(&one.scope));
-        match own.count() < SECRETS_PER_TENANT_MAX {
-            true => Ok(()),
-            false => Err(CommandRefusal::tenant_secrets_full(SECRETS_PER_TENANT_MAX)),
+        if own.count() < SECRETS_PER_TENANT_MAX {
+            Ok(())
+        } else {
+            Err(CommandRefusal::tenant_secrets_full(SECRETS_PER_TENANT_MAX))
         }
     }
 
@@ -264,9 +266,10 @@ impl State {
         body: &ChangeSecretAccess,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
-        let permission = match body.allow {
-            true => Permission::Register,
-            false => Permission::Unregister,
+        let permission = if body.allow {
+            Permission::Register
+        } else {
+            Permission::Unregister
         };
         let secret = self
             .secrets
@@ -460,12 +463,13 @@ fn check_secret_right(
     permission: Permission,
     secret: &WorkloadSecret,
 ) -> Decision<()> {
-    match roles.scopes_for(permission).contains_scope(&secret.scope) {
-        true => Ok(()),
-        false => Err(CommandRefusal::secret_outside_scope(
+    if roles.scopes_for(permission).contains_scope(&secret.scope) {
+        Ok(())
+    } else {
+        Err(CommandRefusal::secret_outside_scope(
             &secret.name,
             &secret.scope,
-        )),
+        ))
     }
 }
 

@@ -585,9 +585,10 @@ impl TestCluster {
         self.accept(server_actor(1), prepare);
         self.accept(server_actor(1), publish_authority(authority_id));
         self.accept(server_actor(1), prove_authority(authority_id, 1));
-        let ground = match self.state.lacks_active_authority(kind, self.timestamp()) {
-            true => activate_authority::Ground::ColdStart,
-            false => activate_authority::Ground::Acknowledged,
+        let ground = if self.state.lacks_active_authority(kind, self.timestamp()) {
+            activate_authority::Ground::ColdStart
+        } else {
+            activate_authority::Ground::Acknowledged
         };
         self.accept(server_actor(1), activate(authority_id, ground));
     }

@@ -282,9 +282,10 @@ fn one(case: &Case, arguments: &Arguments) -> ExitCode {
     } else {
         plan
     };
-    let outcome = match arguments.compromise {
-        true => run_compromise(&plan),
-        false => run(&plan),
+    let outcome = if arguments.compromise {
+        run_compromise(&plan)
+    } else {
+        run(&plan)
     };
     let report = Report {
         is_undecided: false,

@@ -491,9 +491,10 @@ fn shape(script: Script, seed: u64, draws: &mut SmallRng) -> RunParameters {
         history: None,
         archive: None,
         archive_outage: None,
-        ca_ttl_seconds: match partner {
-            true => PARTNER_CA_TTL_SECONDS,
-            false => svid_ttl_seconds * draws.gen_range(6..9),
+        ca_ttl_seconds: if partner {
+            PARTNER_CA_TTL_SECONDS
+        } else {
+            svid_ttl_seconds * draws.gen_range(6..9)
         },
         svid_ttl_seconds,
         agent_ttl_seconds: None,

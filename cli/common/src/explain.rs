@@ -78,9 +78,10 @@ pub fn explain<'a>(
         let central = ask_server(asked, context).await;
         if let Ok(central) = &central {
             // Other nodes are irrelevant if this one serves the identity.
-            let located = match explanation.matches.is_empty() {
-                true => Box::pin(locate_nodes(&central.matches, context)).await,
-                false => None,
+            let located = if explanation.matches.is_empty() {
+                Box::pin(locate_nodes(&central.matches, context)).await
+            } else {
+                None
             };
             explanation.merge_server_response(central, &located.unwrap_or_default());
         }

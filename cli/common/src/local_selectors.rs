@@ -14,9 +14,12 @@ const SCRIPT_LINE_MAX: u64 = 256;
 
 /// Combines all reasons into one message, so that the user can fix every problem at once.
 pub fn join_reasons(reasons: impl Iterator<Item = String>) -> Option<String> {
-    reasons.reduce(|text, next| match text.ends_with('?') {
-        true => format!("{text} Also, {next}"),
-        false => format!("{text}, and {next}"),
+    reasons.reduce(|text, next| {
+        if text.ends_with('?') {
+            format!("{text} Also, {next}")
+        } else {
+            format!("{text}, and {next}")
+        }
     })
 }
 
@@ -38,9 +41,10 @@ pub fn no_local_match_reason(selector: &str, disk: &dyn Disk) -> Option<String> 
 }
 
 fn absent_name(kind: &str, by_number: &str, name: &str) -> String {
-    match name.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => format!("no {kind} is named {name}; did you mean unix:{by_number}:{name}?"),
-        false => format!("{kind} {name} does not exist on this machine yet"),
+    if name.bytes().all(|byte| byte.is_ascii_digit()) {
+        format!("no {kind} is named {name}; did you mean unix:{by_number}:{name}?")
+    } else {
+        format!("{kind} {name} does not exist on this machine yet")
     }
 }
 

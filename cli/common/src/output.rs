@@ -152,9 +152,10 @@ impl Output {
 
     /// Shortens long IDs in the text when printing table output to a terminal.
     pub fn abbreviate_ids(self, text: &str) -> Cow<'_, str> {
-        match self.format == OutputFormat::Table && terminal_width().is_some() {
-            true => Cow::Owned(shorten_ids(text)),
-            false => Cow::Borrowed(text),
+        if self.format == OutputFormat::Table && terminal_width().is_some() {
+            Cow::Owned(shorten_ids(text))
+        } else {
+            Cow::Borrowed(text)
         }
     }
 

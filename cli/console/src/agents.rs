@@ -341,9 +341,10 @@ pub fn agent_link(sight: &AgentSight) -> Cell {
 }
 
 pub fn last_seen(sight: &AgentSight) -> Cell {
-    match sight.connected {
-        true => "now".into(),
-        false => Cell::optional_time(sight.last_seen_ms),
+    if sight.connected {
+        "now".into()
+    } else {
+        Cell::optional_time(sight.last_seen_ms)
     }
 }
 

@@ -167,9 +167,10 @@ pub async fn approval_table(
 ) -> Result<Table, Failure> {
     let mut requests = fetch_requests(channel).await?;
     requests.sort_by_key(|request| request.opened_at_ms);
-    let names = match requests.is_empty() {
-        true => Default::default(),
-        false => connection.operator_names(channel).await,
+    let names = if requests.is_empty() {
+        Default::default()
+    } else {
+        connection.operator_names(channel).await
     };
     let row = |request: &ActionRequest| {
         let lines = describe_request(&request.action, &request.changes).unwrap_or_default();

@@ -103,10 +103,6 @@ pub async fn show_entry(
         Box::pin(recent_events(connection, channel, id, RECENT_EVENTS_MAX)),
     );
     let now = connection.now();
-    let ttl = |seconds: i32| match u64::try_from(seconds) {
-        Ok(seconds @ 1..) => Cell::from(format_duration(Duration::from_secs(seconds))),
-        _ => "cluster default".into(),
-    };
     let document = EntryDocument::from_wire(&entry);
     let flags = [
         (entry.admin, "admin"),
@@ -125,9 +121,10 @@ pub async fn show_entry(
     let is_expired = entry.expires_at != 0 && entry.expires_at <= now.unix_secs();
     Ok(PageContent {
         title: short_id(&spiffe_id),
-        badge: Some(match is_expired {
-            true => Cell::bad("expired entry"),
-            false => Cell::badge("entry", Tone::Neutral),
+        badge: Some(if is_expired {
+            Cell::bad("expired entry")
+        } else {
+            Cell::badge("entry", Tone::Neutral)
         }),
         facts: vec![
             ("Entry ID", Cell::code(id)),
@@ -147,8 +144,8 @@ pub async fn show_entry(
             ("Key type", document.key_type_name().to_owned().into()),
             ("Subject", document.subject.to_string().into()),
             ("JWT claims", Cell::list(document.jwt_claims.to_lines())),
-            ("X.509-SVID TTL", ttl(entry.x509_svid_ttl)),
-            ("JWT-SVID TTL", ttl(entry.jwt_svid_ttl)),
+            ("X.509-SVID TTL", ttl_cell(entry.x509_svid_ttl)),
+            ("JWT-SVID TTL", ttl_cell(entry.jwt_svid_ttl)),
             ("Created", optional_seconds(entry.created_at)),
             ("Expires", optional_seconds(entry.expires_at)),
             ("Revision", entry.revision_number.to_string().into()),
@@ -161,6 +158,13 @@ pub async fn show_entry(
         command: connection.command(&["entry", "show", id]),
         ..PageContent::default()
     })
+}
+
+fn ttl_cell(seconds: i32) -> Cell {
+    match u64::try_from(seconds) {
+        Ok(seconds @ 1..) => Cell::from(format_duration(Duration::from_secs(seconds))),
+        _ => "cluster default".into(),
+    }
 }
 
 async fn serving_agents(

@@ -34,13 +34,14 @@ pub struct Directory {
 impl Directory {
     /// Parses a full SPIFFE ID, or a path relative to this trust domain.
     fn spiffe_id(&self, text: &str) -> Option<SpiffeId> {
-        let id = match text.contains("://") {
-            true => text.to_owned(),
-            false => format!(
+        let id = if text.contains("://") {
+            text.to_owned()
+        } else {
+            format!(
                 "spiffe://{}/{}",
                 self.trust_domain,
                 text.trim_start_matches('/')
-            ),
+            )
         };
         SpiffeId::parse(&id).ok()
     }

@@ -211,9 +211,10 @@ impl Holders {
             .partition(|id| SpiffeId::parse(id).is_ok_and(|id| id.is_agent()));
         Self {
             agents: fetch_agent_presence(channel, agents).await,
-            operators: match others.is_empty() {
-                true => OperatorNames::new(),
-                false => connection.operator_names(channel).await,
+            operators: if others.is_empty() {
+                OperatorNames::new()
+            } else {
+                connection.operator_names(channel).await
             },
         }
     }

@@ -41,9 +41,10 @@ pub async fn show_leaf(
     let bytes = logged_bytes(&leaf);
     let (facts, changes) = (facts(&leaf, &names), change_table(&leaf));
     let title = format!("Event {number}: {}", leaf.action);
-    let badge = match leaf.decision == DECISION_DENIED {
-        true => Cell::bad(&leaf.decision),
-        false => Cell::good(&leaf.decision),
+    let badge = if leaf.decision == DECISION_DENIED {
+        Cell::bad(&leaf.decision)
+    } else {
+        Cell::good(&leaf.decision)
     };
     let mut rows = Vec::new();
     if let Ok(document) = serde_json::to_value(LeafDocument::from(leaf)) {

@@ -48,12 +48,13 @@ pub async fn explain_subject(
         return Box::pin(explain_pod(connection, channel, &pod)).await;
     }
     // Pages display a SPIFFE ID as its path.
-    let subject = match text.starts_with('/') {
-        true => parse_subject(&format!(
+    let subject = if text.starts_with('/') {
+        parse_subject(&format!(
             "spiffe://{}{text}",
             fetch_trust_domain(channel).await?
-        ))?,
-        false => parse_subject(text)?,
+        ))?
+    } else {
+        parse_subject(text)?
     };
     let found = explain(&subject, &connection.context).await?;
     Ok(page(connection, &subject, &found, &[]))

@@ -77,11 +77,10 @@ pub async fn search(
         }
     }
     tables.extend(others);
-    let summary = match tables.is_empty() && failures.is_empty() {
-        true => {
-            "Nothing visible to you matches. To find older audit events, enter a whole ID, path, name or action."
-        }
-        false => "",
+    let summary = if tables.is_empty() && failures.is_empty() {
+        "Nothing visible to you matches. To find older audit events, enter a whole ID, path, name or action."
+    } else {
+        ""
     };
     // The search for events has already reported a failure to read the log.
     let omitted = describe_omitted_events(channel, true, &gaps)

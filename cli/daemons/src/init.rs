@@ -38,9 +38,10 @@ pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, F
         let token = token(&args, !is_there, context)?;
         recreate_linked_state_dir(&paths.state_dir, context)?;
         if is_there {
-            let stays = match existing_config::reconcile_existing_config(&args, &paths, context)? {
-                true => "only its join target was updated",
-                false => "it is unchanged",
+            let stays = if existing_config::reconcile_existing_config(&args, &paths, context)? {
+                "only its join target was updated"
+            } else {
+                "it is unchanged"
             };
             let file = paths.config.display();
             print_note(&format!("{file} already exists: {stays}"));

@@ -38,9 +38,10 @@ pub struct RootCertificateArgs {
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = DurationText::parse(text).map_err(|error| error.to_string())?;
-    match (DEFAULT_CA_TTL..=CA_TTL_MAX).contains(&ttl.0) {
-        true => Ok(ttl.0),
-        false => Err("must be between 1 day and 100 years".to_owned()),
+    if (DEFAULT_CA_TTL..=CA_TTL_MAX).contains(&ttl.0) {
+        Ok(ttl.0)
+    } else {
+        Err("must be between 1 day and 100 years".to_owned())
     }
 }
 

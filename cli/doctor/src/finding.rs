@@ -192,9 +192,10 @@ impl Finding {
 
     /// Attributes the finding to this server, unless it applies to the whole cluster.
     pub fn about_unless_cluster_wide(self, name: &str) -> Self {
-        match self.about == CLUSTER_SUBJECT && !CLUSTER_FINDING_IDS.contains(&self.id) {
-            true => self.about(name),
-            false => self,
+        if self.about == CLUSTER_SUBJECT && !CLUSTER_FINDING_IDS.contains(&self.id) {
+            self.about(name)
+        } else {
+            self
         }
     }
 

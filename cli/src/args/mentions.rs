@@ -51,11 +51,12 @@ impl CommandMention {
         thread_local! {
             static COMMAND: RefCell<clap::Command> = RefCell::new(Cli::command());
         }
-        match self.is_of_plugin {
-            true => PluginCli::try_parse_from(line).map(drop),
-            false => COMMAND
+        if self.is_of_plugin {
+            PluginCli::try_parse_from(line).map(drop)
+        } else {
+            COMMAND
                 .with_borrow_mut(|command| command.try_get_matches_from_mut(line))
-                .and_then(|matches| Cli::from_arg_matches(&matches).map(drop)),
+                .and_then(|matches| Cli::from_arg_matches(&matches).map(drop))
         }
     }
 

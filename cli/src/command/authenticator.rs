@@ -108,9 +108,10 @@ pub async fn run(command: AuthenticatorCommand, context: &Context) -> Result<(),
             resource::show(list(context).await?, &id, "authenticator", context).await
         }
         AuthenticatorCommand::Withdraw { id } => {
-            let id = match is_long(&id) {
-                true => id,
-                false => resource::resolve_id(&list(context).await?, &id)?,
+            let id = if is_long(&id) {
+                id
+            } else {
+                resource::resolve_id(&list(context).await?, &id)?
             };
             let mut client = connect_approvals(context).await?;
             let asked = client.withdraw_authenticator(wire::WithdrawAuthenticatorRequest { id });
@@ -187,9 +188,10 @@ async fn approval_page(context: &Context) -> Result<String, Failure> {
     let page = send_request("get the URL of the approval page", asked)
         .await?
         .page;
-    match page.is_empty() {
-        false => Ok(page),
-        true => Err(no_signing_page_error()),
+    if page.is_empty() {
+        Err(no_signing_page_error())
+    } else {
+        Ok(page)
     }
 }
 
@@ -203,9 +205,10 @@ pub fn no_signing_page_error() -> Failure {
 
 /// Opens a URL in the browser if requested, and prints it so that it can be opened manually.
 pub fn open_or_print_url(url: &str, should_open_browser: bool) {
-    let how = match should_open_browser && browser::open(url) {
-        true => "Opening a browser. If it does not open, go to",
-        false => "Go to",
+    let how = if should_open_browser && browser::open(url) {
+        "Opening a browser. If it does not open, go to"
+    } else {
+        "Go to"
     };
     print_note(&format!("{how}\n\n  {url}\n"));
 }

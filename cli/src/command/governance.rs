@@ -138,13 +138,12 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
     };
     let is_changed = args.off || rule != ApprovalRule::default();
     if is_changed || args.page.is_some() {
-        let rule = match is_changed {
-            true => (!args.off).then_some(rule),
+        let rule = if is_changed {
+            (!args.off).then_some(rule)
+        } else {
             // If only the page URL is given, keep the current rule.
-            false => {
-                let asked = client.get_rule(GetRuleRequest {});
-                send_request("read the approval rule", asked).await?.rule
-            }
+            let asked = client.get_rule(GetRuleRequest {});
+            send_request("read the approval rule", asked).await?.rule
         };
         let page = args.page.clone().unwrap_or_default();
         let asked = ChangeRuleRequest { rule, page };
@@ -195,9 +194,10 @@ fn missing_approvers(
         return Some(("next", next.to_owned()));
     }
     // Adding an authenticator also needs approval, so this state cannot be fixed remotely.
-    let emergencies = match rule.forbids_emergencies {
-        true => " --no-emergencies",
-        false => "",
+    let emergencies = if rule.forbids_emergencies {
+        " --no-emergencies"
+    } else {
+        ""
     };
     let warning = format!(
         "no request can be approved, not even to add an authenticator: too few users with an authenticator are \

@@ -217,9 +217,10 @@ impl DetectionTime {
         };
         let midnight = now.unix_secs().div_euclid(DAY).saturating_mul(DAY);
         let today = midnight.saturating_add(seconds);
-        match today > now.unix_secs() {
-            true => Timestamp::from_unix_secs(today.saturating_sub(DAY)),
-            false => Timestamp::from_unix_secs(today),
+        if today > now.unix_secs() {
+            Timestamp::from_unix_secs(today.saturating_sub(DAY))
+        } else {
+            Timestamp::from_unix_secs(today)
         }
     }
 }

@@ -101,9 +101,10 @@ pub async fn run(command: JwtCommand, context: &Context) -> Result<(), Failure> 
                 return fetch(&audience, spiffe_id.as_ref(), context).await;
             };
             let file = TokenFile::new(path, owner.as_deref(), mode.as_deref())?;
-            match watch {
-                true => wanted.keep_file_updated(&file, context).await,
-                false => write_once(wanted, &file, context).await,
+            if watch {
+                wanted.keep_file_updated(&file, context).await
+            } else {
+                write_once(wanted, &file, context).await
             }
         }
         JwtCommand::Validate { audience, token } => validate(&audience, &token, context).await,

@@ -153,17 +153,19 @@ async fn list(client: &mut SignInClient<Channel>) -> Result<Vec<Record>, Failure
 }
 
 async fn resolve(client: &mut SignInClient<Channel>, input: String) -> Result<String, Failure> {
-    match is_long(&input) {
-        true => Ok(input),
-        false => resource::resolve_id(&list(client).await?, &input),
+    if is_long(&input) {
+        Ok(input)
+    } else {
+        resource::resolve_id(&list(client).await?, &input)
     }
 }
 
 /// The server rejects an unknown label as a malformed ID, so point to the list of labels.
 fn suggest_list(failure: Failure, id: &str) -> Failure {
-    match failure.exit() == Exit::Usage && !is_long(id) {
-        true => failure.with_next_step("specify an ID or label from `mintmark key list`"),
-        false => failure,
+    if failure.exit() == Exit::Usage && !is_long(id) {
+        failure.with_next_step("specify an ID or label from `mintmark key list`")
+    } else {
+        failure
     }
 }
 

@@ -210,9 +210,10 @@ fn print_with_setup(
         "helm_install": setup.helm_install;
         "create_kubeconfig": setup.create_kubeconfig;
     }))?;
-    match output.is_machine_readable() {
-        true => Ok(()),
-        false => output.print_lines(&setup.steps(&cluster.name)),
+    if output.is_machine_readable() {
+        Ok(())
+    } else {
+        output.print_lines(&setup.steps(&cluster.name))
     }
 }
 
@@ -316,7 +317,7 @@ mod tests {
             server_address: Vec::new(),
         };
         let failure = servers.resolve(&listed).unwrap_err();
-        assert!(format!("{failure:?}").contains("MM-3852"));
+        assert_eq!(failure.code(), code::ADDRESSES_INTERNAL);
         servers.server_address.push("lb.test:443".parse().unwrap());
         assert_eq!(servers.resolve(&listed).unwrap(), ["lb.test:443"]);
     }

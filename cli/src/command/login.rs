@@ -118,9 +118,10 @@ async fn sign_in(
     let named = remote.cluster.as_ref().ok_or_else(no_context_error)?;
     // The key lasts for the whole session, so its algorithm must not depend on a cached setting.
     let trust = load_or_fetch_trust(named, &remote.servers, true, host).await?;
-    let algorithm = match trust.authorities.is_post_quantum() {
-        true => KeyAlgorithm::MlDsa65,
-        false => KeyAlgorithm::EcP256,
+    let algorithm = if trust.authorities.is_post_quantum() {
+        KeyAlgorithm::MlDsa65
+    } else {
+        KeyAlgorithm::EcP256
     };
     let channel = remote.connect_as(None, host).await?;
     let named = remote.cluster.ok_or_else(no_context_error)?;

@@ -218,9 +218,10 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
     }
     let answer = answer.map_err(|failure| {
         let own = signed_in_identity(context);
-        match own.is_ok_and(|own| own.svid.spiffe_id().to_string() == request.requester) {
-            true => requester::add_self_approval_hint(failure, &request),
-            false => failure,
+        if own.is_ok_and(|own| own.svid.spiffe_id().to_string() == request.requester) {
+            requester::add_self_approval_hint(failure, &request)
+        } else {
+            failure
         }
     });
     show(&answer?, context).await
@@ -315,9 +316,10 @@ fn check_consent() -> Result<(), Failure> {
     let mut line = String::new();
     let read = std::io::stdin().read_line(&mut line);
     let is_yes = ["y", "yes"].contains(&line.trim().to_lowercase().as_str());
-    match read.is_ok() && is_yes {
-        true => Ok(()),
-        false => Err(not_approved("you did not answer yes")),
+    if read.is_ok() && is_yes {
+        Ok(())
+    } else {
+        Err(not_approved("you did not answer yes"))
     }
 }
 

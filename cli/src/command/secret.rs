@@ -286,9 +286,10 @@ async fn show_all(
         |secret: &wire::Secret| !overdue || rotation_due_at(secret).is_some_and(|due| due <= now);
     let secrets = list(client).await?.into_iter().filter(is_shown);
     let records = secrets.map(|secret| describe(&secret));
-    let kind = match overdue {
-        true => "overdue secrets",
-        false => "secrets",
+    let kind = if overdue {
+        "overdue secrets"
+    } else {
+        "secrets"
     };
     resource::print_list(records.collect(), kind, context).await
 }

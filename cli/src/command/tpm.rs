@@ -132,9 +132,10 @@ fn parse_file(text: &str) -> Result<Vec<wire::TpmEnrolment>, String> {
         let name = name.to_owned();
         enrolments.push(wire::TpmEnrolment { ek_sha256, name });
     }
-    match enrolments.is_empty() {
-        true => Err("the file contains no hashes".to_owned()),
-        false => Ok(enrolments),
+    if enrolments.is_empty() {
+        Err("the file contains no hashes".to_owned())
+    } else {
+        Ok(enrolments)
     }
 }
 

@@ -65,9 +65,10 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
         .print_record(&record! { "address": url => label("open") })?;
     let opened =
         !args.no_browser && browser::open(&format!("{origin}{}", access.one_time_login_link()));
-    print_note(match opened {
-        true => "Opening the console in your browser. Press Ctrl-C to stop it.",
-        false => "Open this URL in a browser on this machine. Press Ctrl-C to stop the console.",
+    print_note(if opened {
+        "Opening the console in your browser. Press Ctrl-C to stop it."
+    } else {
+        "Open this URL in a browser on this machine. Press Ctrl-C to stop the console."
     });
     let server = HttpServer::new(console_router(
         access,

@@ -269,17 +269,20 @@ impl FileSetLocation<'_> {
             return Ok(is_private);
         };
         let folder = foreign.path.display();
-        let (why, next) = match foreign.is_owned_by_other_user {
-            true => (
+        let (why, next) = if foreign.is_owned_by_other_user {
+            (
                 format!("{folder} belongs to another user, who could redirect these files with links"),
                 "use a directory owned by root, such as /etc/mintmark/tls; `mintmark export` with `--owner` \
                  makes another user the owner of the files in it"
                     .to_owned(),
-            ),
-            false => (
-                format!("other users can write to {folder}, and could redirect these files with links"),
+            )
+        } else {
+            (
+                format!(
+                    "other users can write to {folder}, and could redirect these files with links"
+                ),
                 format!("chmod go-w {}", quote_path(&foreign.path)),
-            ),
+            )
         };
         let what = format!("cannot write to {} as root", self.directory.display());
         Err(Failure::new(code::UNSAFE_DIRECTORY, what)

@@ -171,9 +171,10 @@ impl LogHistory {
             warnings.push("The audit log covers no part of the requested period.".to_owned());
         }
         if let Some(first) = self.begins_at.filter(|first| *first > period.start) {
-            let log = match self.is_scoped {
-                true => "The visible part of the audit log",
-                false => "The audit log",
+            let log = if self.is_scoped {
+                "The visible part of the audit log"
+            } else {
+                "The audit log"
             };
             warnings.push(format!(
                 "{log} begins at {}. This report has no evidence for the time before that.",

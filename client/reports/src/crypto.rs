@@ -271,9 +271,10 @@ fn authority(authority: &Authority) -> Option<KeyUse> {
     let spki = certificate.map_or(authority.public_key_spki.as_slice(), |one| {
         one.parts.tbs.spki
     });
-    let (name, kind, scheme) = match authority.foreign {
-        true => ("imported authority", "public-key", Scheme::Unknown),
-        false => ("authority", "private-key", Scheme::Default),
+    let (name, kind, scheme) = if authority.foreign {
+        ("imported authority", "public-key", Scheme::Unknown)
+    } else {
+        ("authority", "private-key", Scheme::Default)
     };
     let algorithms = signing(Algorithm::of_key(spki, scheme), authority.hybrid);
     Some(KeyUse {

@@ -233,9 +233,10 @@ fn signing_keys(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
         let gap = "The cluster cannot issue SVIDs, because no signing key is active.";
         return answer("No active signing key", Some(gap));
     };
-    let rotation = match active.iter().any(|one| one.offline) {
-        true => "An offline CA signs the CA key, so operators rotate it manually",
-        false => "Rotation is automatic",
+    let rotation = if active.iter().any(|one| one.offline) {
+        "An offline CA signs the CA key, so operators rotate it manually"
+    } else {
+        "Rotation is automatic"
     };
     let (keys, expiry) = (count(active.len(), "active signing key"), time(expiry));
     answer(format!("{keys}, next expiry {expiry}. {rotation}"), None)
@@ -267,13 +268,12 @@ fn retention(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     }
     if settings.keep_local_seconds > 0 {
         let window = kept(settings.keep_local_seconds);
-        summary = match settings.drop_unarchived {
-            true => format!(
+        summary = if settings.drop_unarchived {
+            format!(
                 "Servers retain events at most {window}, and then drop those that are not archived, including their hashes"
-            ),
-            false => format!(
-                "{summary}. Servers store events {window}, and the archive stores older events"
-            ),
+            )
+        } else {
+            format!("{summary}. Servers store events {window}, and the archive stores older events")
         };
     }
     answer(summary, None)

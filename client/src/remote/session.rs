@@ -357,11 +357,12 @@ pub async fn is_session_signed_by_revoked_authority(
     let leaf = leaf.and_then(|leaf| Certificate::parse(leaf.as_ref()).ok());
     let signer = leaf.and_then(|leaf| leaf.content.authority_key_id.as_ref().map(hex::encode));
     let now = context.now();
-    let expected = match own.is_post_quantum() {
-        true => BundleCertificate::parse(post_quantum_root)
+    let expected = if own.is_post_quantum() {
+        BundleCertificate::parse(post_quantum_root)
             .map(|root| root.id().to_owned())
-            .unwrap_or_default(),
-        false => authority_id.to_owned(),
+            .unwrap_or_default()
+    } else {
+        authority_id.to_owned()
     };
     if signer != Some(expected) || own.validity().not_after <= now {
         return Ok(false);

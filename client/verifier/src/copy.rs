@@ -160,9 +160,10 @@ impl LogCopier<'_> {
             .collect();
         lowest.sort_unstable();
         lowest.dedup();
-        let wanted = match self.with_leaves {
-            true => LeafContents::IfAvailable,
-            false => LeafContents::Omitted,
+        let wanted = if self.with_leaves {
+            LeafContents::IfAvailable
+        } else {
+            LeafContents::Omitted
         };
         if let Some(last) = log.tile_count().checked_sub(1)
             && self.with_leaves

@@ -134,9 +134,10 @@ async fn part_of_log(log: &mut SignedLog<'_>, range: &Range<u64>) -> Result<File
     let size = log.size();
     let mut files =
         FilesByName::from([(CHECKPOINT_PATH.to_owned(), log.note.clone().into_bytes())]);
-    let tiles = match range.is_empty() {
-        true => 0..0,
-        false => range.start / TILE_WIDTH..range.end.div_ceil(TILE_WIDTH),
+    let tiles = if range.is_empty() {
+        0..0
+    } else {
+        range.start / TILE_WIDTH..range.end.div_ceil(TILE_WIDTH)
     };
     log.read(tiles.clone(), LeafContents::Required, |tile| {
         let leaves: Vec<&[u8]> = tile

@@ -90,9 +90,10 @@ fn warn_of_newer_leaf(index: u64) {
 
 /// Returns the bytes from which [`read_leaf_at`] decoded a leaf.
 pub fn logged_bytes(leaf: &wire::Leaf) -> Vec<u8> {
-    match leaf.newer_encoding.is_empty() {
-        true => leaf.encode_to_vec(),
-        false => leaf.newer_encoding.clone(),
+    if leaf.newer_encoding.is_empty() {
+        leaf.encode_to_vec()
+    } else {
+        leaf.newer_encoding.clone()
     }
 }
 

@@ -153,9 +153,10 @@ pub fn verify_log<'a>(
         let size = log.size().min(held.end);
         let from = first_to_verify(&mut log, source, options.from, held.start..size).await?;
         let end = size.min(from.saturating_add(options.limit.unwrap_or(u64::MAX)));
-        let tiles = match from < end {
-            true => from / TILE_WIDTH..end.div_ceil(TILE_WIDTH),
-            false => 0..0,
+        let tiles = if from < end {
+            from / TILE_WIDTH..end.div_ceil(TILE_WIDTH)
+        } else {
+            0..0
         };
         let wanted = match source {
             // An evidence file must contain every leaf in its range, whereas a copy may omit leaves.
@@ -223,9 +224,10 @@ async fn first_to_verify(
     held: Range<u64>,
 ) -> Result<u64, Failure> {
     let Some(from) = requested else {
-        return match held.is_empty() {
-            true => Ok(held.start),
-            false => log.next_available(held.start).await,
+        return if held.is_empty() {
+            Ok(held.start)
+        } else {
+            log.next_available(held.start).await
         };
     };
     let what = format!("event {from} is not in {}", source.display_name());

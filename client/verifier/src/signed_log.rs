@@ -267,24 +267,24 @@ impl<'a> SignedLog<'a> {
                 width,
             };
             // A partial tile is on the right edge of the tree, which is already loaded.
-            let hashes = match u64::from(width) == TILE_WIDTH {
-                true => source.fetch_hashes(id).await?,
-                false => Vec::new(),
+            let hashes = if u64::from(width) == TILE_WIDTH {
+                source.fetch_hashes(id).await?
+            } else {
+                Vec::new()
             };
-            let leaves = match leaves != LeafContents::Omitted {
-                true => {
-                    let found = source.leaves(tile_index, width).await?;
-                    // Unlike a copy, an archive always has the events.
-                    let is_required = leaves == LeafContents::Required
-                        || matches!(source, LogSource::Archive(..));
-                    if found.is_none() && is_required {
-                        let level = TileLevel::Entries;
-                        let name = TileId { level, ..id }.to_string();
-                        return Err(missing_file_error(source, &name));
-                    }
-                    found
+            let leaves = if leaves != LeafContents::Omitted {
+                let found = source.leaves(tile_index, width).await?;
+                // Unlike a copy, an archive always has the events.
+                let is_required =
+                    leaves == LeafContents::Required || matches!(source, LogSource::Archive(..));
+                if found.is_none() && is_required {
+                    let level = TileLevel::Entries;
+                    let name = TileId { level, ..id }.to_string();
+                    return Err(missing_file_error(source, &name));
                 }
-                false => None,
+                found
+            } else {
+                None
             };
             Ok::<_, Failure>((id, hashes, leaves))
         };

@@ -161,9 +161,12 @@ impl AuthorityKey {
         let native = take(&mut rest)?;
         let native = SigningKey::from_pkcs8(KeyAlgorithm::EcP256, native)
             .or_else(|_| SigningKey::from_pkcs8(KeyAlgorithm::Rsa2048, native))?;
-        let mut next_ml_dsa = || match rest.is_empty() {
-            true => Ok(None),
-            false => SigningKey::from_pkcs8(KeyAlgorithm::MlDsa65, take(&mut rest)?).map(Some),
+        let mut next_ml_dsa = || {
+            if rest.is_empty() {
+                Ok(None)
+            } else {
+                SigningKey::from_pkcs8(KeyAlgorithm::MlDsa65, take(&mut rest)?).map(Some)
+            }
         };
         let (alternative, post_quantum) = if *version == ROOT_ONLY_VERSION {
             (None, Some(next_ml_dsa()?.ok_or(KeyError::Malformed)?))

@@ -180,9 +180,10 @@ impl ClusterAuthorities {
         usage: Usage,
     ) -> Result<VerifiedX509Svid, X509SvidError> {
         // Clients may remain classical, because older agents and SPIRE's agents have no other keys.
-        let bundle = match usage == Usage::Server && self.post_quantum {
-            true => Arc::new(self.bundle.post_quantum_only()),
-            false => Arc::clone(&self.bundle),
+        let bundle = if usage == Usage::Server && self.post_quantum {
+            Arc::new(self.bundle.post_quantum_only())
+        } else {
+            Arc::clone(&self.bundle)
         };
         let bundles = BundleSet::from_iter([bundle]);
         let policy = VerificationPolicy::default();

@@ -258,9 +258,10 @@ pub enum EntryError {
 pub fn validate_owner(name: &str) -> Result<(), EntryError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     let is_valid = name.starts_with(char::is_alphanumeric) && name.chars().all(is_allowed);
-    match is_valid && name.len() <= 255 {
-        true => Ok(()),
-        false => Err(EntryError::InvalidOwner),
+    if is_valid && name.len() <= 255 {
+        Ok(())
+    } else {
+        Err(EntryError::InvalidOwner)
     }
 }
 

@@ -34,9 +34,12 @@ pub const REACHED_BY: &str = "reached_by";
 /// Joins selectors into one line. Selectors that contain spaces or quotes are quoted, so that a single selector cannot
 /// be mistaken for several.
 pub fn selector_list(selectors: impl Iterator<Item = String>, separator: &str) -> String {
-    let quoted = selectors.map(|text| match text.contains([' ', '"']) {
-        true => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
-        false => text,
+    let quoted = selectors.map(|text| {
+        if text.contains([' ', '"']) {
+            format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
+        } else {
+            text
+        }
     });
     quoted.collect::<Vec<_>>().join(separator)
 }

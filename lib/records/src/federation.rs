@@ -17,9 +17,10 @@ const REPORTED_KEYS_MAX: usize = 8;
 /// their count.
 #[must_use]
 pub fn limit_skipped_keys(skipped_keys: &[String]) -> Vec<String> {
-    let (named, omitted) = match skipped_keys.len() > REPORTED_KEYS_MAX {
-        true => skipped_keys.split_at(REPORTED_KEYS_MAX - 1),
-        false => (skipped_keys, &[][..]),
+    let (named, omitted) = if skipped_keys.len() > REPORTED_KEYS_MAX {
+        skipped_keys.split_at(REPORTED_KEYS_MAX - 1)
+    } else {
+        (skipped_keys, &[][..])
     };
     let more = (!omitted.is_empty()).then(|| format!("and {} more keys", omitted.len()));
     let named = named

@@ -249,9 +249,10 @@ pub(crate) async fn establish_connection(
         // other clients.
         let (secured, ()) = futures_util::future::join(finish, turn.release_after_yield()).await;
         let secured = secured?;
-        match slot.move_to_peer_quota(&secured.peer_certificates).await {
-            true => Ok(secured),
-            false => Err(EstablishError::QuotaExceeded),
+        if slot.move_to_peer_quota(&secured.peer_certificates).await {
+            Ok(secured)
+        } else {
+            Err(EstablishError::QuotaExceeded)
         }
     })
     .await?;

@@ -86,9 +86,10 @@ impl AgentSvidManager {
         }
         // Single-use evidence is bound to the first key that it is sent with, so that key must be one that the cluster
         // certifies even if its setting changes before a retry.
-        let algorithm = match attestor.can_reattest() {
-            true => self.key_algorithm(),
-            false => KeyAlgorithm::EcP256,
+        let algorithm = if attestor.can_reattest() {
+            self.key_algorithm()
+        } else {
+            KeyAlgorithm::EcP256
         };
         let mut key = match renewal {
             Some(key) => key,

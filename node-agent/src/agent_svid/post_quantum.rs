@@ -44,9 +44,10 @@ impl PostQuantumSwitch {
 impl AgentSvidManager {
     /// The algorithm of the agent's next key.
     pub(super) fn key_algorithm(&self) -> KeyAlgorithm {
-        match self.trust.is_post_quantum() && !self.post_quantum.needs_classical_key {
-            true => KeyAlgorithm::MlDsa65,
-            false => KeyAlgorithm::EcP256,
+        if self.trust.is_post_quantum() && !self.post_quantum.needs_classical_key {
+            KeyAlgorithm::MlDsa65
+        } else {
+            KeyAlgorithm::EcP256
         }
     }
 

@@ -62,9 +62,12 @@ impl ResolvedWorkload {
             WorkloadReference::Pod(pod) => return Ok(Self::Pod(pod)),
         };
         let broker = broker.clone();
-        let found = disk.run(move || match broker.shares_pid_namespace() {
-            true => UnixPeer::from_pid(pid).map(Some),
-            false => Ok(None),
+        let found = disk.run(move || {
+            if broker.shares_pid_namespace() {
+                UnixPeer::from_pid(pid).map(Some)
+            } else {
+                Ok(None)
+            }
         });
         match found.await.and_then(|found| found) {
             Ok(Some(process)) => Ok(Self::Process(process)),

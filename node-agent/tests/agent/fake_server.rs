@@ -719,11 +719,11 @@ impl Service {
         let csr = VerifiedCsr::verify(&item.csr)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (ttl, now) = (entry.x509_svid_ttl.unwrap_or(ttl), self.world.clock.now());
-        let authority = match entry.key_type.is_post_quantum() {
-            true => self
-                .world
-                .with(|inner| inner.post_quantum_roots.last().cloned().unwrap()),
-            false => self.world.authority(),
+        let authority = if entry.key_type.is_post_quantum() {
+            self.world
+                .with(|inner| inner.post_quantum_roots.last().cloned().unwrap())
+        } else {
+            self.world.authority()
         };
         let leaf = authority.leaf_with_dns(
             &entry.spiffe_id,

@@ -572,9 +572,10 @@ async fn a_restarted_agent_overwrites_a_certificate_only_after_a_server_confirms
         let mut bed = Bed::new().await;
         bed.start().await.stop().await;
         bed.stop_server().await;
-        match has_entry {
-            true => bed.world.put_entry(entry("a", "/a")),
-            false => bed.world.remove_entry("a"),
+        if has_entry {
+            bed.world.put_entry(entry("a", "/a"))
+        } else {
+            bed.world.remove_entry("a")
         };
         let agent = bed.launch().await;
         assert!(agent.state().position.is_some(), "the cache was loaded");

@@ -105,9 +105,10 @@ impl ProviderUpdate {
         let after = Provider {
             issuer: or(&self.issuer, before.issuer),
             client_id: or(&self.client_id, before.client_id),
-            groups_claim: match claim.is_empty() {
-                true => DEFAULT_GROUPS_CLAIM.to_owned(),
-                false => claim,
+            groups_claim: if claim.is_empty() {
+                DEFAULT_GROUPS_CLAIM.to_owned()
+            } else {
+                claim
             },
             second_factor_acr: list(&self.second_factor_acr, before.second_factor_acr),
             second_factor_amr: list(&self.second_factor_amr, before.second_factor_amr),

@@ -281,9 +281,10 @@ impl DenialWriter {
     }
 
     async fn write(&self, is_unauthenticated: bool, refusal: RecordDenial) {
-        let (kind, node_id) = match is_unauthenticated {
-            true => (actor::Kind::Nobody, 0),
-            false => (actor::Kind::Server, self.node_id),
+        let (kind, node_id) = if is_unauthenticated {
+            (actor::Kind::Nobody, 0)
+        } else {
+            (actor::Kind::Server, self.node_id)
         };
         let actor = Actor {
             kind: kind.into(),

@@ -238,9 +238,10 @@ impl AgentService {
         record: &JoinToken,
     ) -> Result<Proposer, ApiError> {
         let life_ms = record.expires_at_ms.saturating_sub(record.created_at_ms);
-        let token_sha256 = match request.token.is_empty() {
-            true => Vec::new(),
-            false => record.token_sha256.clone(),
+        let token_sha256 = if request.token.is_empty() {
+            Vec::new()
+        } else {
+            record.token_sha256.clone()
         };
         let asked_for = Allowed::JoinNode(JoinNode {
             alias_spiffe_id: record.alias_spiffe_id.clone(),

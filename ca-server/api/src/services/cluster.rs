@@ -219,14 +219,13 @@ impl wire::cluster_server::Cluster for ClusterService {
         // The check costs every server logins or 256 MiB for a passphrase, so permission to read is not enough.
         let check_unseal =
             request.metadata().contains_key(CHECK_UNSEAL_HEADER) && !permit.is_granted_by_role();
-        let (commit_probe, frozen) = match request.metadata().contains_key(PROBE_COMMIT_HEADER) {
-            true => {
-                // A server that has just stopped responding is still considered reachable for a few seconds.
-                let frozen = self.guard.consensus.refresh_member_health(check_unseal);
-                let (probe, frozen) = tokio::join!(self.commit_prober.probe(), frozen);
-                (Some(probe), frozen)
-            }
-            false => (None, BTreeSet::new()),
+        let (commit_probe, frozen) = if request.metadata().contains_key(PROBE_COMMIT_HEADER) {
+            // A server that has just stopped responding is still considered reachable for a few seconds.
+            let frozen = self.guard.consensus.refresh_member_health(check_unseal);
+            let (probe, frozen) = tokio::join!(self.commit_prober.probe(), frozen);
+            (Some(probe), frozen)
+        } else {
+            (None, BTreeSet::new())
         };
         let now = self.guard.host.clock.now();
         let audit_log = Some(self.audit.growth(now).await);

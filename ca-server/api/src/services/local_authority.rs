@@ -304,9 +304,10 @@ impl LocalAuthorityService {
 }
 
 fn check_given(id: &str) -> Result<(), ApiError> {
-    match id.is_empty() {
-        true => Err(ApiError::invalid("authority_id", "is missing")),
-        false => Ok(()),
+    if id.is_empty() {
+        Err(ApiError::invalid("authority_id", "is missing"))
+    } else {
+        Ok(())
     }
 }
 

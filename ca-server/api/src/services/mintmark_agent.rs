@@ -81,17 +81,19 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         }
         // Returning the cached statement requires no cryptographic operations, so it does not need stricter limits than
         // the bundle.
-        let slot = match nonce.is_empty() && known.is_none() {
-            true => None,
-            false => self.guard.admit_statement(&caller).await?,
+        let slot = if nonce.is_empty() && known.is_none() {
+            None
+        } else {
+            self.guard.admit_statement(&caller).await?
         };
         // Do this first, so that the response includes the recovered authorities.
         self.begin_next_epoch_on_conflict(known.as_ref()).await;
         self.guard.readmit_authorities(known.as_ref()).await;
         let signing = async {
-            match accepts_batch && !nonce.is_empty() {
-                true => self.statements.sign_in_batch(nonce).await,
-                false => self.statements.sign(nonce),
+            if accepts_batch && !nonce.is_empty() {
+                self.statements.sign_in_batch(nonce).await
+            } else {
+                self.statements.sign(nonce)
             }
         };
         // The wait for a batch is not load, so the slot does not cover it.

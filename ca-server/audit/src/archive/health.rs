@@ -60,9 +60,10 @@ impl AuditLog {
             let (storage, status) = (state.audit_storage(), self.archive.status.lock());
             let mut damaged = status.suspects.clone();
             for object in &storage.damaged {
-                match object.accepted {
-                    true => damaged.remove(&object.path),
-                    false => damaged.insert(object.path.clone()),
+                if object.accepted {
+                    damaged.remove(&object.path)
+                } else {
+                    damaged.insert(object.path.clone())
                 };
             }
             let (problem, since) = status.problem.clone().unzip();

@@ -169,9 +169,10 @@ impl ArchiveJob {
         self.audit.archive.status.lock().release_blocked_by.clear();
         let outcome = self.probe(round).await;
         // The position would also hold back erasure and drops, which need no archive.
-        let first_needed = match !self.needs_archive(round) || keeps_for_a_time(&round.settings) {
-            true => u64::MAX,
-            false => self.probed.unwrap_or(0),
+        let first_needed = if !self.needs_archive(round) || keeps_for_a_time(&round.settings) {
+            u64::MAX
+        } else {
+            self.probed.unwrap_or(0)
         };
         self.first_needed.store(first_needed, Ordering::Relaxed);
         let _ = self
@@ -203,9 +204,10 @@ impl ArchiveJob {
         let mut plan = round.plan_release().await?;
         let released = round.storage.released;
 
-        let outcome = match self.needs_archive(round) {
-            true => Box::pin(self.archive(round, plan.as_mut())).await,
-            false => Ok(false),
+        let outcome = if self.needs_archive(round) {
+            Box::pin(self.archive(round, plan.as_mut())).await
+        } else {
+            Ok(false)
         };
         let is_unusable = matches!(outcome, Err(RoundError::Archive(_)));
         match &mut plan {

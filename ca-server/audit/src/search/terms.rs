@@ -192,9 +192,12 @@ pub fn query_terms(query: &LeafQuery) -> Vec<Vec<SearchTerm>> {
         terms.push(vec![SearchTerm::from_action(DECISION_DENIED)]);
     }
     if !request.actions.is_empty() {
-        let term = |pattern: &String| match pattern.ends_with('*') {
-            true => action_family_term(pattern),
-            false => SearchTerm::from_action(pattern),
+        let term = |pattern: &String| {
+            if pattern.ends_with('*') {
+                action_family_term(pattern)
+            } else {
+                SearchTerm::from_action(pattern)
+            }
         };
         terms.push(request.actions.iter().map(term).collect());
     }

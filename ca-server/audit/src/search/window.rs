@@ -77,9 +77,10 @@ impl IndexUpdater {
             std::mem::take(&mut indexed.summaries)
         };
         self.index.size.send_replace(first_leaf);
-        match summaries.is_empty() {
-            true => Ok(()),
-            false => self.remove_file().await,
+        if summaries.is_empty() {
+            Ok(())
+        } else {
+            self.remove_file().await
         }
     }
 

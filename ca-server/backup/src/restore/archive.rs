@@ -216,9 +216,10 @@ impl ArchivedEvents {
         let (mut range, mut shared) = (0..roots.len(), None);
         let mut probe = range.end.saturating_sub(1);
         while let Some(known) = roots.get(probe).filter(|_| !range.is_empty()) {
-            match self.extends(known.size, &known.root).await? {
-                true => (range.start, shared) = (probe.saturating_add(1), Some(known.size)),
-                false => range.end = probe,
+            if self.extends(known.size, &known.root).await? {
+                (range.start, shared) = (probe.saturating_add(1), Some(known.size));
+            } else {
+                range.end = probe;
             }
             probe = range.start.midpoint(range.end);
         }

@@ -590,11 +590,10 @@ fn keep_operator_out(subject: &str, state: &State, command: Body) -> DenialRepla
 fn withdrawn_authenticator(subject: &str, state: &State) -> DenialReplayStep {
     let id = id_in(subject).to_owned();
     let mut all = state.authenticators();
-    match all.any(|one| one.id == id && one.withdrawn_at_ms == 0) {
-        true => {
-            DenialReplayStep::Command(Body::WithdrawAuthenticator(WithdrawAuthenticator { id }))
-        }
-        false => DenialReplayStep::NothingToReplay,
+    if all.any(|one| one.id == id && one.withdrawn_at_ms == 0) {
+        DenialReplayStep::Command(Body::WithdrawAuthenticator(WithdrawAuthenticator { id }))
+    } else {
+        DenialReplayStep::NothingToReplay
     }
 }
 
@@ -618,9 +617,10 @@ fn revoked_key(subject: &str, state: &State) -> DenialReplayStep {
     let is_known = id
         .parse::<OperatorId>()
         .is_ok_and(|id| state.api_key(&id).is_some());
-    match is_known {
-        true => DenialReplayStep::Command(Body::RevokeApiKey(RevokeApiKey { id })),
-        false => DenialReplayStep::NothingToReplay,
+    if is_known {
+        DenialReplayStep::Command(Body::RevokeApiKey(RevokeApiKey { id }))
+    } else {
+        DenialReplayStep::NothingToReplay
     }
 }
 

@@ -325,9 +325,10 @@ pub async fn read_log_copy_after_fork<E: From<LogCopyError>>(
         let line = line?;
         if split.is_none() && line.index >= first_available {
             let leaf = known_leaves(line.index).await?;
-            match leaf.is_some_and(|leaf| leaf.agrees(&line) != Some(false)) {
-                true => shared = line.index.saturating_add(1),
-                false => split = Some(line.index),
+            if leaf.is_some_and(|leaf| leaf.agrees(&line) != Some(false)) {
+                shared = line.index.saturating_add(1);
+            } else {
+                split = Some(line.index);
             }
         }
         copy.take(line, split.unwrap_or(u64::MAX))?;
@@ -605,9 +606,10 @@ fn is_replayable(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
         _ => {}
     }
     let action = event.action.clone();
-    Err(match is_erased {
-        true => LogCopyError::ErasedLeaf { leaf, action },
-        false => LogCopyError::RedactedLeaf { leaf, action },
+    Err(if is_erased {
+        LogCopyError::ErasedLeaf { leaf, action }
+    } else {
+        LogCopyError::RedactedLeaf { leaf, action }
     })
 }
 

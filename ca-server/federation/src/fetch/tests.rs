@@ -66,9 +66,10 @@ impl World {
         is_spiffe: bool,
         endpoint_trust_bundle: Option<Bundle>,
     ) -> Result<FetchedBundle, FetchError> {
-        let profile = match is_spiffe {
-            true => EndpointProfile::parse("https_spiffe", Some(ID)).unwrap(),
-            false => EndpointProfile::HttpsWeb,
+        let profile = if is_spiffe {
+            EndpointProfile::parse("https_spiffe", Some(ID)).unwrap()
+        } else {
+            EndpointProfile::HttpsWeb
         };
         let url = EndpointUrl::parse(&format!("https://{host}/bundle")).unwrap();
         let fetcher = BundleFetcher {
@@ -171,9 +172,10 @@ async fn fed_30_31_32_33_49_50_51_52_53_a_redirect_is_checked_like_the_first_url
                 "it begins there again"
             );
         }
-        let other = match is_spiffe {
-            true => [SECOND, "spiffe://partner.test/web"],
-            false => [FIRST, ID],
+        let other = if is_spiffe {
+            [SECOND, "spiffe://partner.test/web"]
+        } else {
+            [FIRST, ID]
         };
         for name in other {
             second.behaviour().certificate = world.authority.sign(name, VALIDITY_YEARS);

@@ -154,11 +154,12 @@ impl OpenRequests {
             PodCertificateError::NoEntry { pod, .. } => Some(pod.clone()),
             _ => None,
         };
-        let pause = match problem.is_transient() {
-            true => SHORT_RETRY_DELAY
+        let pause = if problem.is_transient() {
+            SHORT_RETRY_DELAY
                 .saturating_mul(open.failures)
-                .min(LONG_RETRY_DELAY),
-            false => LONG_RETRY_DELAY,
+                .min(LONG_RETRY_DELAY)
+        } else {
+            LONG_RETRY_DELAY
         };
         let due = now + pause;
         open.due = Some(due);

@@ -249,9 +249,12 @@ impl IntentBatcher {
         let verdicts: Vec<bool> = prepared.iter().map(is_allowed).collect();
         let allowed = prepared.into_iter().filter(is_allowed).collect();
         let mut outcomes = self.enqueue(actor, allowed, slot).await.into_iter();
-        let outcome = |is_allowed: bool| match is_allowed {
-            true => outcomes.next(),
-            false => Some(Err(refusal.clone())),
+        let outcome = |is_allowed: bool| {
+            if is_allowed {
+                outcomes.next()
+            } else {
+                Some(Err(refusal.clone()))
+            }
         };
         verdicts.into_iter().filter_map(outcome).collect()
     }

@@ -322,11 +322,12 @@ impl State {
         now: Timestamp,
     ) -> Decision<()> {
         if body.attestation_type != JOIN_TOKEN_METHOD {
-            return match body.join_token_sha256.is_empty() {
-                true => Ok(()),
-                false => Err(CommandRefusal::invalid(
+            return if body.join_token_sha256.is_empty() {
+                Ok(())
+            } else {
+                Err(CommandRefusal::invalid(
                     "only the join_token method takes a token",
-                )),
+                ))
             };
         }
         let hash = parse_sha256("join_token_sha256", &body.join_token_sha256)?;

@@ -55,9 +55,10 @@ impl State {
             let agent = SpiffeId::parse(&svid.agent_id).ok();
             let agent = agent.filter(|agent| self.nodes.get(agent).is_none());
             let method = agent.as_ref().and_then(|id| id.path().split('/').nth(3));
-            match method.is_some_and(is_binding_method) {
-                true => (checked, UnknownAgentAction::Refuse),
-                false => (checked, UnknownAgentAction::Readmit),
+            if method.is_some_and(is_binding_method) {
+                (checked, UnknownAgentAction::Refuse)
+            } else {
+                (checked, UnknownAgentAction::Readmit)
             }
         } else {
             let presented = HoldIssuing {

@@ -255,10 +255,11 @@ impl State {
             return Err(CommandRefusal::invalid("only whole tiles can be released"));
         }
         let is_intact = record.damaged.iter().all(|object| object.accepted);
-        let is_allowed = match size <= record.archived {
-            true => is_intact || settings.drop_unarchived,
+        let is_allowed = if size <= record.archived {
+            is_intact || settings.drop_unarchived
+        } else {
             // A drop makes all earlier events unavailable, including archived ones.
-            false => record.parts.is_empty() && settings.drop_unarchived,
+            record.parts.is_empty() && settings.drop_unarchived
         };
         if !is_allowed {
             return Err(CommandRefusal::events_not_archived(size));

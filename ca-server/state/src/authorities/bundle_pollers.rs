@@ -145,9 +145,10 @@ impl State {
             return None;
         }
         let restored_at_ms = self.epoch_start().map_or(0, |start| start.began_at_ms);
-        let periods = match active.prepared_at_ms < restored_at_ms {
-            true => LEAD_PERIODS_AFTER_RESTORE,
-            false => LEAD_PERIODS,
+        let periods = if active.prepared_at_ms < restored_at_ms {
+            LEAD_PERIODS_AFTER_RESTORE
+        } else {
+            LEAD_PERIODS
         };
         Some(self.partner_poll_period()?.saturating_mul(periods))
     }

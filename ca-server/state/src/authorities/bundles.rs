@@ -165,9 +165,10 @@ impl State {
     #[must_use]
     pub fn bundle_document(&self) -> Option<Vec<u8>> {
         let trust = self.cluster_authorities()?;
-        Some(match self.format_version() >= FORMAT_RELEASE_0_3 {
-            true => trust.to_document(),
-            false => trust.bundle().to_document(),
+        Some(if self.format_version() >= FORMAT_RELEASE_0_3 {
+            trust.to_document()
+        } else {
+            trust.bundle().to_document()
         })
     }
 

@@ -165,9 +165,10 @@ impl State {
                 public_key_spki: authority.public_key_spki,
                 published_at_ms: context.now.unix_millis(),
                 foreign: true,
-                imported_from: match is_guarded {
-                    true => authority.imported_from,
-                    false => String::new(),
+                imported_from: if is_guarded {
+                    authority.imported_from
+                } else {
+                    String::new()
                 },
                 ..Authority::default()
             });

@@ -79,9 +79,10 @@ impl State {
     /// Returns the audit reason of an issuance, which is empty for classical keys, as in earlier releases.
     pub(crate) fn describe_key_algorithm(&self, intent: &Intent) -> String {
         let is_ml_dsa = intent.profile_version == POST_QUANTUM_PROFILE_VERSION;
-        match is_ml_dsa && self.format_version() >= FORMAT_POST_QUANTUM {
-            true => KeyAlgorithm::MlDsa65.to_string(),
-            false => String::new(),
+        if is_ml_dsa && self.format_version() >= FORMAT_POST_QUANTUM {
+            KeyAlgorithm::MlDsa65.to_string()
+        } else {
+            String::new()
         }
     }
 

@@ -101,9 +101,10 @@ impl Servers {
         body: &BeginEpoch,
     ) -> Decision<Option<Server>> {
         let Some(server) = &body.only_server else {
-            return match body.wrapped_data_keys.is_empty() {
-                true => Ok(None),
-                false => Err(CommandRefusal::invalid("a data key is wrapped for nobody")),
+            return if body.wrapped_data_keys.is_empty() {
+                Ok(None)
+            } else {
+                Err(CommandRefusal::invalid("a data key is wrapped for nobody"))
             };
         };
         check_server(server)?;
@@ -131,9 +132,10 @@ impl UnexpiredSerials {
     /// Rejects a serial number that belongs to a known SVID. Another server may have issued the SVID before the
     /// proposer learned of it.
     pub(crate) fn check_serial_is_unknown(&self, serial_bytes: &[u8]) -> Decision<()> {
-        match self.contains(&serial(serial_bytes)?) {
-            true => Err(CommandRefusal::svid_known()),
-            false => Ok(()),
+        if self.contains(&serial(serial_bytes)?) {
+            Err(CommandRefusal::svid_known())
+        } else {
+            Ok(())
         }
     }
 }

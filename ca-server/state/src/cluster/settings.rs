@@ -419,11 +419,12 @@ fn check_jwt_key(settings: &Settings) -> Decision<()> {
         Ok(JwtKey::Es256 | JwtKey::Rs256) => JWT_KEY_LIFETIME_RANGE.contains(&life),
         Err(_) => false,
     };
-    match is_good {
-        true => Ok(()),
-        false => Err(CommandRefusal::invalid(
+    if is_good {
+        Ok(())
+    } else {
+        Err(CommandRefusal::invalid(
             "keys for services outside are es256 or rs256, and last for 7 to 366 days",
-        )),
+        ))
     }
 }
 

@@ -116,9 +116,10 @@ impl State {
             operator.session_until = operator.session_until.max(old.session_until);
         }
         let is_same = old.is_some_and(|old| old.signed_in_at == operator.signed_in_at);
-        let action = match is_same {
-            true => "operator.renew",
-            false => "operator.sign-in",
+        let action = if is_same {
+            "operator.renew"
+        } else {
+            "operator.sign-in"
         };
         let subject = operator_leaf_subject(&operator.id.to_string());
         let id = operator.id;
@@ -216,9 +217,10 @@ pub(crate) fn operator_leaf_subject(id: &str) -> String {
 
 /// Returns the audit action for a change to an operator's state.
 pub(crate) fn operator_state_action(body: &SetOperatorState) -> &'static str {
-    match body.suspended {
-        true => "operator.suspend",
-        false => "operator.resume",
+    if body.suspended {
+        "operator.suspend"
+    } else {
+        "operator.resume"
     }
 }
 

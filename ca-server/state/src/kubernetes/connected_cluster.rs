@@ -134,9 +134,10 @@ impl ConnectedCluster {
 
     pub(crate) fn decode(stored: &StoredCluster) -> Option<Self> {
         let spec = stored.cluster.clone()?;
-        match stored.deleted {
-            true => Self::deleted(&spec.name, stored.updated_at_ms).ok(),
-            false => Self::new(spec, stored.updated_at_ms).ok(),
+        if stored.deleted {
+            Self::deleted(&spec.name, stored.updated_at_ms).ok()
+        } else {
+            Self::new(spec, stored.updated_at_ms).ok()
         }
     }
 
@@ -221,24 +222,27 @@ impl ConnectedCluster {
     }
 
     pub(crate) fn check_not_deleted(&self) -> Decision<()> {
-        match self.is_deleted() {
-            true => Err(CommandRefusal::cluster_deleted(self.name())),
-            false => Ok(()),
+        if self.is_deleted() {
+            Err(CommandRefusal::cluster_deleted(self.name()))
+        } else {
+            Ok(())
         }
     }
 
     pub(crate) fn check_identity(&self, id: &SpiffeId) -> Decision<()> {
         self.check_not_deleted()?;
-        match self.allows_id(id) {
-            true => Ok(()),
-            false => Err(CommandRefusal::identity_not_assigned(id, self.name())),
+        if self.allows_id(id) {
+            Ok(())
+        } else {
+            Err(CommandRefusal::identity_not_assigned(id, self.name()))
         }
     }
 
     pub(crate) fn check_owns_entry(&self, id: &EntryId) -> Decision<()> {
-        match cluster_of_entry(id) == Some(self.name()) {
-            true => Ok(()),
-            false => Err(CommandRefusal::entry_not_of_cluster(id, self.name())),
+        if cluster_of_entry(id) == Some(self.name()) {
+            Ok(())
+        } else {
+            Err(CommandRefusal::entry_not_of_cluster(id, self.name()))
         }
     }
 
@@ -250,12 +254,11 @@ impl ConnectedCluster {
         if entry.admin || entry.downstream {
             return Err(CommandRefusal::cluster_gets_no_role(&entry.spiffe_id, name));
         }
-        let is_own_parent = match parent.is_server() {
-            true => {
-                let own = format!("{METHOD}:cluster:{name}");
-                entry.selectors.iter().any(|one| one.to_string() == own)
-            }
-            false => cluster_of_agent(parent) == Some(name) || self.allows_id(parent),
+        let is_own_parent = if parent.is_server() {
+            let own = format!("{METHOD}:cluster:{name}");
+            entry.selectors.iter().any(|one| one.to_string() == own)
+        } else {
+            cluster_of_agent(parent) == Some(name) || self.allows_id(parent)
         };
         if !is_own_parent {
             return Err(CommandRefusal::parent_not_of_cluster(parent, name));
@@ -270,17 +273,19 @@ impl ConnectedCluster {
     /// Allows a new entry only if the cluster's entry count is below the remaining capacity, so that one cluster cannot
     /// crowd out the others.
     pub(crate) fn check_has_room(&self, own_entries: usize, free_entries: usize) -> Decision<()> {
-        match own_entries < free_entries {
-            true => Ok(()),
-            false => Err(CommandRefusal::cluster_has_too_many_entries(self.name())),
+        if own_entries < free_entries {
+            Ok(())
+        } else {
+            Err(CommandRefusal::cluster_has_too_many_entries(self.name()))
         }
     }
 
     /// Checks that a custom resource of this cluster may federate with this trust domain.
     pub fn check_federation(&self, domain: &str) -> Decision<()> {
-        match self.spec.federates_with.iter().any(|one| one == domain) {
-            true => Ok(()),
-            false => Err(CommandRefusal::federation_not_assigned(domain, self.name())),
+        if self.spec.federates_with.iter().any(|one| one == domain) {
+            Ok(())
+        } else {
+            Err(CommandRefusal::federation_not_assigned(domain, self.name()))
         }
     }
 }

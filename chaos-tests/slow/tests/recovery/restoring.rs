@@ -663,9 +663,10 @@ impl Workloads {
             .map(|one| one.spiffe_id)
             .collect();
         let missing: Vec<_> = self.wanted.difference(&held).collect();
-        match missing.is_empty() {
-            true => Ok(held),
-            false => Err(format!("it lacks {missing:?}")),
+        if missing.is_empty() {
+            Ok(held)
+        } else {
+            Err(format!("it lacks {missing:?}"))
         }
     }
 
@@ -740,9 +741,10 @@ fn restores_from_before_the_last_authority(with_copy: bool) {
     let verify = ["backup", "verify", text(&file), "--identity", text(&key)];
     let verified = run(&verify, &directory);
     let pin = verified["trust_domain_key_pin"].as_str().unwrap();
-    let lost = match with_copy {
-        true => vec!["--audit", text(&audit)],
-        false => vec!["--accept-lost-denials", "--pin", pin],
+    let lost = if with_copy {
+        vec!["--audit", text(&audit)]
+    } else {
+        vec!["--accept-lost-denials", "--pin", pin]
     };
     let restore = [&restore[..], &["--config", text(&config)], &lost].concat();
     run(&restore, &directory);

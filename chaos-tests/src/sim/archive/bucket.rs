@@ -203,9 +203,12 @@ impl Contents {
             .filter(|path| Some(*path) > query.get("start-after"))
             .filter_map(|path| path.strip_prefix(prefix)?.split_inclusive('/').next());
         let names: BTreeSet<&str> = names.collect();
-        let items = names.iter().map(|name| match name.ends_with('/') {
-            true => format!("<CommonPrefixes><Prefix>{prefix}{name}</Prefix></CommonPrefixes>"),
-            false => format!("<Contents><Key>{prefix}{name}</Key></Contents>"),
+        let items = names.iter().map(|name| {
+            if name.ends_with('/') {
+                format!("<CommonPrefixes><Prefix>{prefix}{name}</Prefix></CommonPrefixes>")
+            } else {
+                format!("<Contents><Key>{prefix}{name}</Key></Contents>")
+            }
         });
         let items: String = items.take(query["max-keys"].parse().unwrap()).collect();
         (

@@ -48,9 +48,10 @@ pub fn run_compromise(plan: &SimulationPlan) -> RunOutcome {
 
 impl Simulation<'_> {
     pub(super) fn offline_nodes(&self) -> &'static [&'static str] {
-        match self.plan.shape.seed.is_multiple_of(3) {
-            true => &["agent-2", "agent-3"],
-            false => &["agent-3"],
+        if self.plan.shape.seed.is_multiple_of(3) {
+            &["agent-2", "agent-3"]
+        } else {
+            &["agent-3"]
         }
     }
 

@@ -168,16 +168,18 @@ impl RegisteredEntry {
     /// Describes the selectors that the process lacks.
     fn difference(&self) -> String {
         let id = &self.spiffe_id;
-        match self.missing.is_empty() {
-            true => format!("{id} matches"),
-            false => format!("{id} also needs {}", to_one_line(&self.missing.join(", "))),
+        if self.missing.is_empty() {
+            format!("{id} matches")
+        } else {
+            format!("{id} also needs {}", to_one_line(&self.missing.join(", ")))
         }
     }
 
     fn line(&self) -> String {
-        let parent = match self.is_orphaned() {
-            true => format!("{}, where no attested node may serve it", self.parent_id),
-            false => self.parent_id.clone(),
+        let parent = if self.is_orphaned() {
+            format!("{}, where no attested node may serve it", self.parent_id)
+        } else {
+            self.parent_id.clone()
         };
         format!("{} below {parent}", self.spiffe_id)
     }
@@ -258,12 +260,11 @@ impl Explanation {
 
     /// Returns the text to append to a verdict that may be incomplete.
     pub fn caveat(&self) -> &'static str {
-        match self.truncated {
-            true => {
-                " (the server stopped after 10,000 entries and may have missed a match: \
+        if self.truncated {
+            " (the server stopped after 10,000 entries and may have missed a match: \
                  check a specific identity with `mintmark explain --spiffe-id SPIFFE_ID`)"
-            }
-            false => "",
+        } else {
+            ""
         }
     }
 
@@ -426,9 +427,10 @@ impl Explanation {
         let blocks = [
             (
                 "agent",
-                match self.agent_connected || self.agent.is_empty() {
-                    true => String::new(),
-                    false => "disconnected from all servers".to_owned(),
+                if self.agent_connected || self.agent.is_empty() {
+                    String::new()
+                } else {
+                    "disconnected from all servers".to_owned()
                 },
             ),
             problems,

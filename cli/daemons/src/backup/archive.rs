@@ -86,9 +86,10 @@ pub async fn read_after_fork(
     while !range.is_empty() {
         let middle = range.start.midpoint(range.end);
         let archived = archive.get(middle).await.map_err(failure)?;
-        match server.get(middle).await? == Some(KnownLeaf::from(archived)) {
-            true => range.start = middle.saturating_add(1),
-            false => range.end = middle,
+        if server.get(middle).await? == Some(KnownLeaf::from(archived)) {
+            range.start = middle.saturating_add(1);
+        } else {
+            range.end = middle;
         }
     }
     archive.read_from(range.end).await.map_err(failure)

@@ -18,15 +18,12 @@ pub fn restore_notice(backup: &State, is_superseded: bool, now: Timestamp) -> Op
         ) && !one.tainted
             && now.unix_millis() < one.not_after_ms
     });
-    let outlook = match has_usable_authority && !is_superseded {
-        true => {
-            "They keep working, unless the cluster rotated its authorities or was restored after the backup. If \
+    let outlook = if has_usable_authority && !is_superseded {
+        "They keep working, unless the cluster rotated its authorities or was restored after the backup. If \
              they fail to fetch the bundle"
-        }
-        false => {
-            "The backup's authorities have expired or were replaced, so partners are cut off unless they trust a \
+    } else {
+        "The backup's authorities have expired or were replaced, so partners are cut off unless they trust a \
                   Web PKI certificate or an upstream root, or run Mintmark 0.6 or later. After the restore"
-        }
     };
     Some(format!(
         "warning: the restore affects federation partners: {partners}. {outlook}, {SEND_INVITATION}"

@@ -28,9 +28,10 @@ pub fn keygen(
     let failed = |error: &dyn std::error::Error| {
         Failure::new(code::SETUP_FAILED, "cannot generate a key").with_cause(error)
     };
-    let identity = match is_classical {
-        true => AgeIdentity::generate_classical(&*context.host.entropy),
-        false => AgeIdentity::generate(&*context.host.entropy),
+    let identity = if is_classical {
+        AgeIdentity::generate_classical(&*context.host.entropy)
+    } else {
+        AgeIdentity::generate(&*context.host.entropy)
     };
     let identity = identity.map_err(|error| failed(&error))?;
     let recipient = identity.recipient().to_string();

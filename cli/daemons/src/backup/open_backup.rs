@@ -59,11 +59,11 @@ impl BackupFileArgs {
     fn keys(&self, context: &Context) -> Result<Vec<AgeIdentity>, Failure> {
         let what = || format!("{} contains no backup key", self.identity.display());
         let content = Zeroizing::new(context.read(&self.identity)?);
-        let content = match passphrase::is_encrypted(&content) {
-            true => self
-                .passphrase
-                .decrypt_key_file(&self.identity, &content, context)?,
-            false => content,
+        let content = if passphrase::is_encrypted(&content) {
+            self.passphrase
+                .decrypt_key_file(&self.identity, &content, context)?
+        } else {
+            content
         };
         let text = decode_text(&self.identity, &content)?;
         AgeIdentity::parse_file(&text)

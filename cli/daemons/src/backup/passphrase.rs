@@ -98,8 +98,9 @@ fn ask(what: &str) -> Result<Zeroizing<String>, Failure> {
         ));
     }
     let line = prompt_hidden(what, LENGTH_MAX).map_err(|error| unusable(&error.to_string()))?;
-    match line.is_empty() {
-        true => Err(unusable("the input is empty")),
-        false => Ok(line),
+    if line.is_empty() {
+        Err(unusable("the input is empty"))
+    } else {
+        Ok(line)
     }
 }

@@ -71,9 +71,10 @@ pub(super) fn finding(status: &Status) -> Option<Finding> {
         _ => format!("{}; see {GUIDE}", first.fix),
     };
     let (left, disk) = time_left(status).unzip();
-    let severity = match left.is_some_and(|left| left < CRITICAL_TIME_LEFT) {
-        true => Severity::Critical,
-        false => Severity::Warning,
+    let severity = if left.is_some_and(|left| left < CRITICAL_TIME_LEFT) {
+        Severity::Critical
+    } else {
+        Severity::Warning
     };
     let why = "issuance continues, but old events stay on the servers until their disks are full";
     let what: Vec<String> = faults.into_iter().map(|one| one.what).chain(disk).collect();

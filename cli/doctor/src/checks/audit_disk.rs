@@ -105,9 +105,10 @@ fn advice(growth: &AuditGrowth, free: u64, daily: u64, has_archive: bool) -> Str
     let window = format!("{days}d");
     let limit =
         format!("run `mintmark cluster settings --audit-keep-local {window}`; or {enlarge}");
-    match has_archive {
-        true => limit,
-        false => format!("configure an archive ({GUIDE}), then {limit}"),
+    if has_archive {
+        limit
+    } else {
+        format!("configure an archive ({GUIDE}), then {limit}")
     }
 }
 

@@ -108,9 +108,10 @@ fn rotation(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
     };
     let expires = Timestamp::from_unix_millis(earliest.not_after_ms);
     let life = earliest.not_after_ms.saturating_sub(earliest.not_before_ms);
-    let life = match earliest.offline {
-        true => life.min(IMPORTED_LIFETIME_MAX_MS),
-        false => life,
+    let life = if earliest.offline {
+        life.min(IMPORTED_LIFETIME_MAX_MS)
+    } else {
+        life
     };
     let left = earliest.not_after_ms.saturating_sub(now.unix_millis());
     if left > life / OVERDUE_LIFETIME_DIVISOR {

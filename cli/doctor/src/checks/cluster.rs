@@ -202,13 +202,15 @@ fn witnesses(status: &Status) -> Finding {
         .collect();
     let absent = absent.join(", ");
     if found.is_late {
-        let severity = match is_strict {
-            true => Severity::Critical,
-            false => Severity::Warning,
+        let severity = if is_strict {
+            Severity::Critical
+        } else {
+            Severity::Warning
         };
-        let why = match is_strict {
-            true => "new identities are refused until they do",
-            false => "no third party can verify that the log has not changed since then",
+        let why = if is_strict {
+            "new identities are refused until they do"
+        } else {
+            "no third party can verify that the log has not changed since then"
         };
         let what = format!("too few witnesses have cosigned the audit log for {missing}: {absent}");
         return Finding::new("witnesses", severity, what)
@@ -225,15 +227,16 @@ fn witnesses(status: &Status) -> Finding {
             settings.limit_seconds.saturating_sub(found.missing_seconds),
         ));
         let what = format!("too few witnesses are cosigning the audit log: {absent}");
-        let (severity, why) = match is_strict {
-            true => (
+        let (severity, why) = if is_strict {
+            (
                 Severity::Critical,
                 "new identities will be refused when the grace period ends",
-            ),
-            false => (
+            )
+        } else {
+            (
                 Severity::Warning,
                 "in the meantime, no third party can verify that the log is unchanged",
-            ),
+            )
         };
         return Finding::new("witnesses", severity, format!("{what}; {left} are left"))
             .with_reason(why)

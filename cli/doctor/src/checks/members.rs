@@ -22,9 +22,10 @@ pub(crate) fn member_findings(status: &Status) -> Vec<Finding> {
             .members
             .iter()
             .filter(|one| one.node_id != member.node_id);
-        match others.any(|other| other.name == member.name) {
-            true => format!("{} ({})", member.name, member.api_address),
-            false => member.name.clone(),
+        if others.any(|other| other.name == member.name) {
+            format!("{} ({})", member.name, member.api_address)
+        } else {
+            member.name.clone()
         }
     };
     let of = |member: &Member| {
@@ -93,13 +94,14 @@ fn audit_event_findings(health: &Health) -> impl Iterator<Item = Finding> {
 
 pub(crate) fn sealed_vault_finding(health: Option<&Health>, kek_location_hint: &str) -> Finding {
     let kek = health.and_then(|health| health.kek.as_ref());
-    let (what, fix) = match kek.is_some_and(|kek| !kek.copies.is_empty()) {
-        true => (
+    let (what, fix) = if kek.is_some_and(|kek| !kek.copies.is_empty()) {
+        (
             "the server is sealed: no key service has unwrapped its key-encryption key",
             "fix any one of the `key-service` findings: the server then unseals automatically. Do not restart \
              the other servers",
-        ),
-        false => ("the key-encryption key is missing", kek_location_hint),
+        )
+    } else {
+        ("the key-encryption key is missing", kek_location_hint)
     };
     Finding::new("vault", Severity::Critical, what)
         .with_reason("this server replicates the log, but cannot issue SVIDs")

@@ -48,9 +48,10 @@ fn quorum(status: &Status, path: &Path) -> Finding {
     let commit = CommitOutcome::from_status(status);
     if matches!(commit, CommitOutcome::Failed { .. }) {
         let finding = failed_commit(&commit, &silent_voters, path);
-        return match is_any_issuing {
-            true => finding.fix("other servers still issue, so fix the findings about this server; run `mintmark doctor` on another server to see whether any is stopped"),
-            false => finding,
+        return if is_any_issuing {
+            finding.fix("other servers still issue, so fix the findings about this server; run `mintmark doctor` on another server to see whether any is stopped")
+        } else {
+            finding
         };
     }
     if silent.is_empty() {
@@ -105,9 +106,10 @@ fn described(member: &Member) -> String {
     let (name, address) = (&member.name, &member.api_address);
     let health = member.health.as_ref();
     let is_full = health.is_some_and(super::members::has_full_disk);
-    match is_full {
-        true => format!("{name} ({address}), whose disk was full"),
-        false => format!("{name} ({address})"),
+    if is_full {
+        format!("{name} ({address}), whose disk was full")
+    } else {
+        format!("{name} ({address})")
     }
 }
 

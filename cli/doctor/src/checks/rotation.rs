@@ -90,11 +90,10 @@ pub fn unfinished_compromise(status: &Status, names: &PartyNames) -> Option<Find
         .map_or(0, |one| one.root_trusted_until_ms);
     let (what, fix) = if let Some((response, part)) = pending {
         let step = describe_step(part, response, names);
-        let fix = match is_blocked_by_servers(part) {
-            true => UNBLOCK_SERVERS,
-            false => {
-                "wait: the cluster revokes it automatically, and skips offline nodes at the deadline"
-            }
+        let fix = if is_blocked_by_servers(part) {
+            UNBLOCK_SERVERS
+        } else {
+            "wait: the cluster revokes it automatically, and skips offline nodes at the deadline"
         };
         (
             format!("a compromised authority is still trusted ({step})"),

@@ -427,9 +427,10 @@ fn check_complete(
         let why = format!("line {line}: `{key}` has no value. Set one, or remove the key");
         return Err(invalid(name, why));
     }
-    match options.prune && documents.iter().all(YamlDocument::is_blank) {
-        true => Err(incomplete(name)),
-        false => Ok(()),
+    if options.prune && documents.iter().all(YamlDocument::is_blank) {
+        Err(incomplete(name))
+    } else {
+        Ok(())
     }
 }
 

@@ -144,9 +144,10 @@ impl Siblings<'_, '_> {
     fn pair(self) {
         let is_narrowed = matches!((&*self.added, &*self.removed), ([new], [old]) if reaches_no_further(old, &new.entry));
         for (position, one) in self.added.into_iter().enumerate() {
-            match self.is_pinned && !is_narrowed {
-                true => one.candidates.clone_from(&self.removed),
-                false => one.existing = self.removed.get(position).copied(),
+            if self.is_pinned && !is_narrowed {
+                one.candidates.clone_from(&self.removed)
+            } else {
+                one.existing = self.removed.get(position).copied();
             }
         }
     }

@@ -115,9 +115,10 @@ fn updated(old: &Settings, request: &ChangeSettingsRequest) -> Settings {
         .oidc_second_factor_amr
         .map_or(oidc.second_factor_amr, sorted);
     let jwt_key = request.jwt_key.unwrap_or(old.jwt_key);
-    let kept_life = match jwt_key == i32::from(JwtKey::ShortLived) {
-        true => 0,
-        false => old.jwt_key_life_seconds,
+    let kept_life = if jwt_key == i32::from(JwtKey::ShortLived) {
+        0
+    } else {
+        old.jwt_key_life_seconds
     };
     Settings {
         ca_ttl_seconds: request.ca_ttl_seconds.unwrap_or(old.ca_ttl_seconds),

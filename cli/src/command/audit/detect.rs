@@ -82,9 +82,10 @@ fn chosen_rules(place: Option<&Path>, context: &Context) -> Result<Vec<Detection
         return rules.map_err(|error| unusable(error.to_string()));
     }
     let (rules, problems) = read_rules(&*context.host.disk, place);
-    match problems.is_empty() {
-        true => Ok(rules),
-        false => Err(unusable(problems.join("\n"))),
+    if problems.is_empty() {
+        Ok(rules)
+    } else {
+        Err(unusable(problems.join("\n")))
     }
 }
 

@@ -108,9 +108,10 @@ impl ListArgs {
                 .map(|serial| serial.0)
                 .unwrap_or_default(),
             actor: text(&self.actor),
-            actions: match self.changes {
-                true => CHANGE_ACTIONS.map(str::to_owned).to_vec(),
-                false => self.actions.clone(),
+            actions: if self.changes {
+                CHANGE_ACTIONS.map(str::to_owned).to_vec()
+            } else {
+                self.actions.clone()
             },
             denied: self.denied,
             since_ms: time(self.since),
@@ -228,9 +229,10 @@ async fn resolve_actor(input: &str, context: &Context) -> Result<String, Failure
             _ => None,
         });
     let ids = Vec::from_iter(ids);
-    match ids.is_empty() {
-        true => resolve_agent(input, context).await,
-        false => resolve_unique_id(input, &Vec::from_iter(ids.iter().map(SpiffeId::as_str))),
+    if ids.is_empty() {
+        resolve_agent(input, context).await
+    } else {
+        resolve_unique_id(input, &Vec::from_iter(ids.iter().map(SpiffeId::as_str)))
     }
 }
 

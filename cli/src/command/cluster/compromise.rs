@@ -31,9 +31,10 @@ pub async fn follow(
     wait: bool,
     context: &Context,
 ) -> Result<Vec<(&'static str, String)>, Failure> {
-    let fetched = match wait {
-        true => Ok(Box::pin(wait_for_revocation(node_id, context)).await?),
-        false => Box::pin(fetch_status(context)).await,
+    let fetched = if wait {
+        Ok(Box::pin(wait_for_revocation(node_id, context)).await?)
+    } else {
+        Box::pin(fetch_status(context)).await
     };
     // The removal has succeeded, and may have stopped the server that this command was connected to.
     let Ok((channel, status)) = fetched else {

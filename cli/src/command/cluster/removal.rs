@@ -45,9 +45,10 @@ pub async fn run(
         force,
         wait,
     } = *args;
-    let change = match compromised {
-        true => AuthorityChange::Compromise(AuthorityKind::X509),
-        false => AuthorityChange::Planned,
+    let change = if compromised {
+        AuthorityChange::Compromise(AuthorityKind::X509)
+    } else {
+        AuthorityChange::Planned
     };
     announce_to_operator(context.args.connect_server(&context.host).await?, change).await;
     let asked = RemoveServerRequest {
@@ -57,9 +58,10 @@ pub async fn run(
     };
     let call = async |asked| client.remove_server(asked).await;
     let removed = send_with_approval(context, "remove the server", asked, call).await?;
-    let steps = match compromised {
-        true => Box::pin(compromise::follow(node_id, &removed, wait, context)).await?,
-        false => vec![("next", removal_status_text(&removed).to_owned())],
+    let steps = if compromised {
+        Box::pin(compromise::follow(node_id, &removed, wait, context)).await?
+    } else {
+        vec![("next", removal_status_text(&removed).to_owned())]
     };
     let record = record! {
         "node_id": node_id => label("removed"), text(format!("node {node_id}"));
@@ -85,11 +87,10 @@ fn quorum_warning(voters: u32) -> Option<&'static str> {
 }
 
 fn removal_status_text(removed: &RemoveServerResponse) -> &'static str {
-    match removed.has_left {
-        true => {
-            "it was removed, and the cluster is rotating its authorities: see `mintmark authority list`. An \
+    if removed.has_left {
+        "it was removed, and the cluster is rotating its authorities: see `mintmark authority list`. An \
              authority from an offline CA stays active until you import a successor"
-        }
-        false => compromise::NOT_LEFT_YET,
+    } else {
+        compromise::NOT_LEFT_YET
     }
 }

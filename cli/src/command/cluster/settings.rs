@@ -347,9 +347,10 @@ pub fn new_issuer_warnings(before: &str, after: &str) -> Vec<String> {
 }
 
 fn readable(key: &str, value: String) -> String {
-    match key.starts_with("ttl.") {
-        true => with_days(&value),
-        false => value,
+    if key.starts_with("ttl.") {
+        with_days(&value)
+    } else {
+        value
     }
 }
 

@@ -143,9 +143,12 @@ fn print(plan: &Plan, dry_run: bool, context: &Context) -> Result<(), Failure> {
             "notices": notices(plan);
         });
     }
-    let tense = |verb: &str| match dry_run {
-        true => format!("would {verb}"),
-        false => format!("{verb}d"),
+    let tense = |verb: &str| {
+        if dry_run {
+            format!("would {verb}")
+        } else {
+            format!("{verb}d")
+        }
     };
     let summary = match changes.len() {
         // Every change was rejected, which the error reports.

@@ -58,9 +58,10 @@ pub async fn warn_about_key_types(
             }
         }
         for other in others {
-            mixed.insert(match is_ml_dsa(&entry.key_type) {
-                true => format!("{} with {other}", entry.spiffe_id),
-                false => format!("{other} with {}", entry.spiffe_id),
+            mixed.insert(if is_ml_dsa(&entry.key_type) {
+                format!("{} with {other}", entry.spiffe_id)
+            } else {
+                format!("{other} with {}", entry.spiffe_id)
             });
         }
     }

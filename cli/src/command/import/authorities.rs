@@ -274,9 +274,10 @@ impl MissingAuthorities {
         let mut keep = |name: String, expires_at: Option<Timestamp>| {
             let is_revoked =
                 |one: &Authority| one.id == name && one.state() == AuthorityState::Revoked;
-            let reason = match expires_at.is_some_and(|at| at <= now) {
-                true => Some("it has expired"),
-                false => known.iter().any(is_revoked).then_some(REVOKED),
+            let reason = if expires_at.is_some_and(|at| at <= now) {
+                Some("it has expired")
+            } else {
+                known.iter().any(is_revoked).then_some(REVOKED)
             };
             removed.extend(reason.map(|reason| (name, reason)));
             reason.is_none()

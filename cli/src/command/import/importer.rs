@@ -94,12 +94,13 @@ impl Importer<'_> {
             });
             if let Some(endpoint) = known.get(domain) {
                 // If the servers fetch the bundle themselves, their copy is newer than SPIRE's.
-                match endpoint.is_some() || self.has_same_keys(served.ok()).await? {
-                    true => report.unchanged += 1,
-                    false => report.record_conflict(format!(
+                if endpoint.is_some() || self.has_same_keys(served.ok()).await? {
+                    report.unchanged += 1;
+                } else {
+                    report.record_conflict(format!(
                         "bundle of {domain}: SPIRE has different keys; replace it with `mintmark federation \
                          create {domain} --bundle FILE`"
-                    )),
+                    ))
                 }
                 continue;
             }

@@ -116,9 +116,10 @@ impl SpireRecords {
         if lists.iter().any(|name| fields.contains_key(*name)) {
             let token = fields.get("next_page_token").and_then(Value::as_str);
             for list in lists.into_iter().filter(|name| fields.contains_key(*name)) {
-                match token.is_some_and(|token| !token.is_empty()) {
-                    true => self.incomplete_lists.insert(list),
-                    false => self.incomplete_lists.remove(list),
+                if token.is_some_and(|token| !token.is_empty()) {
+                    self.incomplete_lists.insert(list)
+                } else {
+                    self.incomplete_lists.remove(list)
                 };
             }
             for (name, value) in fields {

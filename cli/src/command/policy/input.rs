@@ -51,9 +51,10 @@ fn sample(action: &str, fields: &[(&str, &str)]) -> PolicyEvent {
             field: (*name).to_owned(),
             ..FieldChange::default()
         };
-        match action.ends_with(".create") {
-            true => field.after.push((*value).to_owned()),
-            false => field.unchanged.push((*value).to_owned()),
+        if action.ends_with(".create") {
+            field.after.push((*value).to_owned())
+        } else {
+            field.unchanged.push((*value).to_owned())
         }
         field
     };

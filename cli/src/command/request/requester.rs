@@ -40,9 +40,10 @@ pub fn add_self_approval_hint(failure: Failure, request: &ActionRequest) -> Fail
     }
     let id = &request.id;
     let others = format!("another operator must run `mintmark request approve {id}`");
-    failure.with_next_step(match request.emergency {
-        true => others,
-        false => format!("{others}. To withdraw the request, run `mintmark request deny {id}`"),
+    failure.with_next_step(if request.emergency {
+        others
+    } else {
+        format!("{others}. To withdraw the request, run `mintmark request deny {id}`")
     })
 }
 

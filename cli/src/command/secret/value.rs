@@ -33,9 +33,10 @@ pub struct SecretValueArgs {
 impl SecretValueArgs {
     pub fn read(&self, context: &Context) -> Result<Vec<u8>, Failure> {
         let input = self.read_input(context)?;
-        let (value, input_warning) = match self.raw {
-            true => (input.clone(), None),
-            false => interpret(&input),
+        let (value, input_warning) = if self.raw {
+            (input.clone(), None)
+        } else {
+            interpret(&input)
         };
         if input.len() > INPUT_BYTES_MAX || value.len() > SECRET_VALUE_MAX {
             let why = format!("it is longer than {SECRET_VALUE_MAX} bytes");

@@ -96,17 +96,16 @@ fn resolve(input: &str, known: &[wire::JoinTokenInfo]) -> Result<Vec<u8>, Failur
         let whole = id.trim_start_matches(ID_PREFIX);
         whole == digits || is_partial_id(digits) && matches_partial_id(whole, digits)
     };
-    let candidates: Vec<&str> = match ids.clone().any(|id| id == as_token) {
-        true => vec![&as_token],
-        false => {
-            let path = input.trim_start_matches('/');
-            let is_alias = |alias: &str| {
-                !alias.is_empty() && (alias == input || strip_trust_domain(alias) == path)
-            };
-            let tokens = ids.zip(known);
-            let meant = tokens.filter(|(id, token)| is_meant(id) || is_alias(&token.node_alias));
-            meant.map(|(id, _)| id).collect()
-        }
+    let candidates: Vec<&str> = if ids.clone().any(|id| id == as_token) {
+        vec![&as_token]
+    } else {
+        let path = input.trim_start_matches('/');
+        let is_alias = |alias: &str| {
+            !alias.is_empty() && (alias == input || strip_trust_domain(alias) == path)
+        };
+        let tokens = ids.zip(known);
+        let meant = tokens.filter(|(id, token)| is_meant(id) || is_alias(&token.node_alias));
+        meant.map(|(id, _)| id).collect()
     };
     let id = resolve_unique_id(input, &candidates)?;
     let hash = id.strip_prefix(ID_PREFIX).map(hex::decode);

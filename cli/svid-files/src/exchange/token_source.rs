@@ -50,9 +50,10 @@ impl TokenSource {
     /// Returns the first available source.
     pub fn find(file: Option<&Path>, audience: &str, context: &Context) -> Result<Self, Failure> {
         if let Some(path) = file {
-            return match path.as_os_str() == "-" {
-                true => Ok(Self::Text(context.read_text(path)?.trim().to_owned())),
-                false => Ok(Self::File(path.to_owned())),
+            return if path.as_os_str() == "-" {
+                Ok(Self::Text(context.read_text(path)?.trim().to_owned()))
+            } else {
+                Ok(Self::File(path.to_owned()))
             };
         }
         #[expect(

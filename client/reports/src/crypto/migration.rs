@@ -178,9 +178,10 @@ pub fn assess(cluster: &ClusterWideFacts, holders: &SvidHolders) -> Vec<ChannelS
     let mut rows = group(
         "servers",
         &mut cluster.status.members.iter().map(|server| {
-            let verdict = match server.peer_key.as_ref().is_some_and(|key| key.post_quantum) {
-                true => PROTECTED,
-                false => disabled.unwrap_or(("no", "the peer key is not renewed yet")),
+            let verdict = if server.peer_key.as_ref().is_some_and(|key| key.post_quantum) {
+                PROTECTED
+            } else {
+                disabled.unwrap_or(("no", "the peer key is not renewed yet"))
             };
             (verdict, server.name.clone())
         }),

@@ -29,9 +29,10 @@ impl SignedLog<'_> {
         let tile_index = index / TILE_WIDTH;
         self.read([tile_index], LeafContents::Omitted, |_| Ok(()))
             .await?;
-        Ok(match self.dropped_tiles.contains(&tile_index) {
-            true => self.first_available(),
-            false => index,
+        Ok(if self.dropped_tiles.contains(&tile_index) {
+            self.first_available()
+        } else {
+            index
         })
     }
 
@@ -70,9 +71,10 @@ impl SignedLog<'_> {
             }
             let last = self.tile_count().saturating_sub(1);
             let has_events = self.has_leaves(last).await? || self.is_marked_erased(last).await?;
-            let boundary = match has_events {
-                true => self.latest_drop(absent).await?,
-                false => self.source.declared_boundary(absent).await?,
+            let boundary = if has_events {
+                self.latest_drop(absent).await?
+            } else {
+                self.source.declared_boundary(absent).await?
             };
             // A copy may still have events that the cluster dropped later, so the gap can end before the boundary.
             let (mut low, mut high) = (absent.saturating_add(1), last.min(boundary / TILE_WIDTH));

@@ -52,11 +52,8 @@ async fn serve(
     body: Bytes,
 ) -> Response {
     assert!(headers.contains_key("x-amz-content-sha256") && !headers.contains_key("x-amz-acl"));
-    if !headers["authorization"]
-        .to_str()
-        .unwrap()
-        .contains("/eu-west-1/s3/")
-    {
+    let authorization = headers["authorization"].to_str().unwrap();
+    if !authorization.contains("/eu-west-1/s3/") {
         return error(301, "PermanentRedirect");
     }
     if let Some((date, hour)) = bucket.clock
@@ -88,9 +85,10 @@ async fn serve(
             .unwrap()
         {
             let key = format!("{prefix}{name}");
-            xml += &match bucket.objects.paths().contains(&key) {
-                true => format!("<Contents><Key>{key}</Key></Contents>"),
-                false => format!("<CommonPrefixes><Prefix>{key}/</Prefix></CommonPrefixes>"),
+            xml += &if bucket.objects.paths().contains(&key) {
+                format!("<Contents><Key>{key}</Key></Contents>")
+            } else {
+                format!("<CommonPrefixes><Prefix>{key}/</Prefix></CommonPrefixes>")
             };
         }
         return (xml + "</ListBucketResult>").into_response();

@@ -182,9 +182,10 @@ impl S3Location {
             3..=63,
             |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'),
         );
-        Endpoint::api(&match is_label {
-            true => format!("https://{bucket}.{host}"),
-            false => format!("https://{host}/{bucket}"),
+        Endpoint::api(&if is_label {
+            format!("https://{bucket}.{host}")
+        } else {
+            format!("https://{host}/{bucket}")
         })
     }
 }

@@ -92,13 +92,15 @@ pub fn describe_rule(rule: &ApprovalRule) -> String {
         (1.., seconds @ 1..) => format!("{needs} and a delay of {}", duration(seconds)),
         _ => needs,
     };
-    let needs = match rule.demands_authenticators {
-        true => format!("{needs} with an authenticator"),
-        false => needs,
+    let needs = if rule.demands_authenticators {
+        format!("{needs} with an authenticator")
+    } else {
+        needs
     };
-    match rule.forbids_emergencies {
-        true => format!("{needs}, also in an emergency"),
-        false => needs,
+    if rule.forbids_emergencies {
+        format!("{needs}, also in an emergency")
+    } else {
+        needs
     }
 }
 
@@ -108,9 +110,10 @@ fn duration(seconds: u64) -> String {
 
 fn kinds(kinds: impl Iterator<Item = AuthorityKind>) -> String {
     let names: Vec<_> = kinds.map(authority_kind_name).collect();
-    match names.is_empty() {
-        true => "all authorities".to_owned(),
-        false => format!("the authorities for {}", names.join(" and ")),
+    if names.is_empty() {
+        "all authorities".to_owned()
+    } else {
+        format!("the authorities for {}", names.join(" and "))
     }
 }
 
@@ -119,11 +122,12 @@ pub(super) fn remove_server(body: RemoveServer) -> String {
         node_id,
         compromised,
     } = body;
-    match compromised {
-        false => format!("remove server {node_id} for good"),
-        true => format!(
+    if compromised {
+        format!(
             "remove server {node_id} for good, and replace the trust-domain key, which somebody else may have"
-        ),
+        )
+    } else {
+        format!("remove server {node_id} for good")
     }
 }
 
@@ -157,9 +161,10 @@ pub(super) fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) 
         let marks = [(entry.admin, "admin"), (entry.downstream, "downstream")];
         let marks = marks.into_iter().filter(|(is_marked, _)| *is_marked);
         let marks: Vec<_> = marks.map(|(_, mark)| mark).collect();
-        let marked = match marks.is_empty() {
-            true => String::new(),
-            false => format!(", marked {}", marks.join(" and ")),
+        let marked = if marks.is_empty() {
+            String::new()
+        } else {
+            format!(", marked {}", marks.join(" and "))
         };
         let summary = format!(
             "{} below {} for {}{marked}",
@@ -247,9 +252,10 @@ pub(super) fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
     let first = "let workloads accept every identity that these authorities of others sign";
     let mut lines = vec![first.to_owned()];
     for authority in authorities {
-        let added = match authority.certificate.is_empty() {
-            true => &authority.public_key_spki,
-            false => &authority.certificate,
+        let added = if authority.certificate.is_empty() {
+            &authority.public_key_spki
+        } else {
+            &authority.certificate
         };
         let hash = hex::encode(Sha256::digest(added));
         let kind = authority_kind_name(authority.kind());
@@ -265,9 +271,10 @@ pub(super) fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
 }
 
 pub(super) fn token_issuer(issuer: &TokenIssuer, replaces: bool) -> Vec<String> {
-    let instead = match replaces {
-        true => ", instead of what that name stands for now",
-        false => "",
+    let instead = if replaces {
+        ", instead of what that name stands for now"
+    } else {
+        ""
     };
     let platform = match issuer.platform() {
         TokenPlatform::Github => "github",
@@ -374,9 +381,10 @@ fn confirmed_restore(restore: &ConfirmRestore) -> Vec<String> {
 }
 
 fn minted(mint: &MintSvid) -> Vec<String> {
-    let kind = match mint.spki_sha256.is_empty() {
-        true => "JWT",
-        false => "X.509",
+    let kind = if mint.spki_sha256.is_empty() {
+        "JWT"
+    } else {
+        "X.509"
     };
     let life = match mint.ttl_seconds {
         0 => "as long as usual".to_owned(),

@@ -430,9 +430,10 @@ impl ConnectionSlot {
             && ledger.share(&QuotaHolder::StrangersFrom(from)).connections >= ANONYMOUS_BASE_SHARE
             && ledger.share(&QuotaHolder::Strangers).connections
                 >= limits.max_anonymous_connections / 2;
-        let full = match is_reserved {
-            true => Some(QuotaHolder::Strangers),
-            false => ledger.add(&next, ONE_CONNECTION, limits),
+        let full = if is_reserved {
+            Some(QuotaHolder::Strangers)
+        } else {
+            ledger.add(&next, ONE_CONNECTION, limits)
         };
         if let Some(full) = full {
             // Adding it back cannot exceed the quota, because the lock has been held since it was subtracted.

@@ -84,9 +84,10 @@ impl LocalStatus {
     /// Returns the replication status of a member, as last reported by the leader.
     fn replication_to(&self, node_id: u64, raft: &RaftStatus) -> Option<wire::Replication> {
         let leader = raft.leader?;
-        let health = match leader == self.node_id {
-            true => &self.health,
-            false => self.health_of_others.get(&leader)?,
+        let health = if leader == self.node_id {
+            &self.health
+        } else {
+            self.health_of_others.get(&leader)?
         };
         let mut reported = health.replication.iter();
         reported.find(|one| one.node_id == node_id).copied()

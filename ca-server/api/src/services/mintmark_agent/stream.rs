@@ -165,9 +165,10 @@ impl Session {
         let now = self.guard.host.clock.now();
         let size = self.guard.consensus.read(|state| {
             let seen = resume_from.and_then(|seen| seen.position_in(state));
-            match seen.is_some_and(|seen| state.events_after(seen).is_ok()) {
-                true => 0,
-                false => entry_count_of_agent(state, &self.agent.id, now),
+            if seen.is_some_and(|seen| state.events_after(seen).is_ok()) {
+                0
+            } else {
+                entry_count_of_agent(state, &self.agent.id, now)
             }
         });
         self.admit(size).map(drop)
@@ -343,9 +344,10 @@ async fn begin(
         return Err(ApiError::invalid("begin", "must be the first message").into());
     };
     let is_other = |state: &State| has_conflicting_epoch(&begin, state);
-    match guard.consensus.read(is_other) {
-        true => Err(ApiError::ServerBehind.into()),
-        false => Ok(begin),
+    if guard.consensus.read(is_other) {
+        Err(ApiError::ServerBehind.into())
+    } else {
+        Ok(begin)
     }
 }
 

@@ -33,9 +33,12 @@ pub fn describe_caller(
     };
     let is_marked = caller.roles().contains(&CallerRole::Admin);
     let scoped_roles = scoped_roles.iter().flatten().flat_map(ScopedRoles::iter);
-    let roles = scoped_roles.map(|power| match power.scope.is_whole_trust_domain() {
-        true => power.role.to_string(),
-        false => format!("{} {}", power.role, power.scope),
+    let roles = scoped_roles.map(|power| {
+        if power.scope.is_whole_trust_domain() {
+            power.role.to_string()
+        } else {
+            format!("{} {}", power.role, power.scope)
+        }
     });
     let mut answer = guard.consensus.read(|state| {
         let operator = id.operator().and_then(|id| state.operator(&id));

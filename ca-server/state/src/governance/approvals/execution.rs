@@ -56,9 +56,10 @@ impl State {
         result.epoch = self.epoch();
         let stored = to_stored_result(&result, self.format_version()).encode_to_vec();
         if let Some(request) = self.approvals.requests.get_mut(id) {
-            let state = match is_any_part_accepted(&result) {
-                true => RequestState::Done,
-                false => RequestState::Failed,
+            let state = if is_any_part_accepted(&result) {
+                RequestState::Done
+            } else {
+                RequestState::Failed
             };
             if state == RequestState::Failed {
                 request.confirm_by_ms = 0;

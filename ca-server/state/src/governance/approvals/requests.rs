@@ -70,9 +70,10 @@ impl State {
         }
         self.approvals.forget_surplus();
         self.approvals.requests.insert(id, request);
-        let action = match body.emergency {
-            true => "request.emergency",
-            false => "request.open",
+        let action = if body.emergency {
+            "request.emergency"
+        } else {
+            "request.open"
         };
         self.append_request_leaf(context, action, &id, |_| {});
         if body.emergency {
@@ -159,12 +160,13 @@ impl State {
             objects_sha256,
             changes,
             emergency: body.emergency,
-            confirm_by_ms: match body.emergency {
-                true => context
+            confirm_by_ms: if body.emergency {
+                context
                     .now
                     .saturating_add(EMERGENCY_CONFIRMATION_TIMEOUT)
-                    .unix_millis(),
-                false => 0,
+                    .unix_millis()
+            } else {
+                0
             },
             by_admins_only,
             epoch: self.epoch(),
@@ -195,9 +197,10 @@ impl State {
                 ),
                 action => accepts_admin_svid(action),
             };
-            return match is_offered && self.entries.is_admin(now, &actor.spiffe_id) {
-                true => Ok(false),
-                false => Err(CommandRefusal::not_for_requester()),
+            return if is_offered && self.entries.is_admin(now, &actor.spiffe_id) {
+                Ok(false)
+            } else {
+                Err(CommandRefusal::not_for_requester())
             };
         }
         let roles = self.roles_ignoring_session(&id, now);

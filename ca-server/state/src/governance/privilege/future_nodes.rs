@@ -226,12 +226,12 @@ impl State {
 
     /// The placeholder for exchanged agents is assigned to every cluster that can have an exchangeable SVID.
     pub(super) fn is_assigned(&self, cluster: &ConnectedCluster, id: &SpiffeId) -> bool {
-        match is_any_exchanged_agent(id) {
-            true => self
-                .svid_prefixes
+        if is_any_exchanged_agent(id) {
+            self.svid_prefixes
                 .iter()
-                .any(|one| cluster.allows_any_under(one)),
-            false => cluster.allows_id(id),
+                .any(|one| cluster.allows_any_under(one))
+        } else {
+            cluster.allows_id(id)
         }
     }
 

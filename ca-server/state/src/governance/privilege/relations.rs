@@ -209,9 +209,12 @@ impl State {
     ) -> Vec<FieldChange> {
         let (mut gains, mut agents) = (Vec::new(), BTreeSet::new());
         // A node that attests with one of the cluster's SVIDs is not confined.
-        let is_exchanged = |agent: &SpiffeId| match is_any_exchanged_agent(agent) {
-            true => self.is_assigned(cluster, agent),
-            false => self.svid_candidates(agent).any(|id| cluster.allows_id(&id)),
+        let is_exchanged = |agent: &SpiffeId| {
+            if is_any_exchanged_agent(agent) {
+                self.is_assigned(cluster, agent)
+            } else {
+                self.svid_candidates(agent).any(|id| cluster.allows_id(&id))
+            }
         };
         for entry in self.entries.iter() {
             agents.extend(ids_above(entry).into_iter().filter(is_exchanged));

@@ -21,9 +21,10 @@ impl Approvals {
     /// An operator's import can wait for approval like any other command. A Kubernetes resource cannot, because it has
     /// no requester.
     fn check_relayed_federation(&self, source: Source) -> Decision<()> {
-        match source == Source::Kubernetes && self.rule().is_some() {
-            true => Err(CommandRefusal::resource_federation_needs_approval()),
-            false => Ok(()),
+        if source == Source::Kubernetes && self.rule().is_some() {
+            Err(CommandRefusal::resource_federation_needs_approval())
+        } else {
+            Ok(())
         }
     }
 }

@@ -129,10 +129,11 @@ impl Attack {
                 Body::DeleteEntries(DeleteEntries { ids })
             }
             Body::CreateJoinToken(_) => {
-                let alias = match self.chance(10) {
-                    true => "/spire/server",
-                    false => self.pick(self.targets),
-                };
+                let alias = if self.chance(10) {
+"/spire/server"
+} else {
+self.pick(self.targets)
+};
                 create_token(cluster, self.pick(&TOKENS), alias)
             }
             Body::RevokeJoinToken(_) => Body::RevokeJoinToken(RevokeJoinToken {

@@ -45,9 +45,10 @@ impl SelectorDocument {
         };
         parsed.map_err(|e| {
             let text = self.to_string();
-            let next = match text.starts_with('/') {
-                true => format!("did you mean unix:path:{text}?"),
-                false => "use the format type:value, such as unix:uid:1000".to_owned(),
+            let next = if text.starts_with('/') {
+                format!("did you mean unix:path:{text}?")
+            } else {
+                "use the format type:value, such as unix:uid:1000".to_owned()
             };
             Failure::new(
                 code::SELECTOR_INVALID,

@@ -62,9 +62,12 @@ impl Rehearsal<'_> {
     ) -> Result<(), ApiError> {
         let unsupported = || ApiError::invalid("change", "is not supported in a dry run");
         let is_read_only = self.is_read_only;
-        let authorize = |action| match is_read_only {
-            true => Ok(()),
-            false => decide(caller, action).map(drop),
+        let authorize = |action| {
+            if is_read_only {
+                Ok(())
+            } else {
+                decide(caller, action).map(drop)
+            }
         };
         let body = match change.ok_or_else(unsupported)? {
             Change::Settings(request) => {

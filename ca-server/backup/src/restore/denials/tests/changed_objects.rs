@@ -181,9 +181,10 @@ fn a_narrowed_entry_stays_narrowed_or_is_withdrawn_if_the_log_does_not_say_how()
         for (revealed_from, change) in changes {
             let mut changed = web();
             change(&mut changed);
-            let expected = match format >= revealed_from {
-                true => (Some(changed), vec![Remedy::Narrowed]),
-                false => (None, vec![Remedy::Withdrawn]),
+            let expected = if format >= revealed_from {
+                (Some(changed), vec![Remedy::Narrowed])
+            } else {
+                (None, vec![Remedy::Withdrawn])
             };
             assert_eq!(restore_changed_web(format, change), expected, "{format}");
         }
