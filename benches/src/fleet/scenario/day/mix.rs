@@ -18,9 +18,13 @@ pub const JWT_PERIOD: Duration = Duration::from_secs(DEFAULT_JWT_SVID_TTL.as_sec
 const SPIRE_RAMP: Duration = Duration::from_secs(180);
 /// Its emulated agents start in their steady state, apart from their first SVIDs.
 const SPIRE_WARM_UP: Duration = Duration::from_secs(60);
-/// After the ramp, renewals need half their window (144 s) to reach their full rate, and the last node's first inclusion
-/// proof takes up to 185 s.
-const WARM_UP: Duration = Duration::from_secs(190);
+/// The last pod starts 144 s after the ramp, and renewals need half their window (144 s) to reach their full rate.
+const WARM_UP: Duration = Duration::from_secs(290);
+/// Mintmark's agent divides a renewal period into this many slots, and sends one request for the SVIDs in a slot.
+const RENEWAL_SLOTS: u32 = 22;
+/// A Mintmark node's renewal requests per period if its pods live for a day. A replacement pod renews separately about
+/// three times before it joins the node's batch.
+pub const BATCHES_PER_PERIOD: f64 = 2.1;
 /// The multiples of this number are evenly spread modulo 1, in any range of factors.
 const GOLDEN_RATIO: f64 = 0.618_033_988_749_895;
 
@@ -71,11 +75,24 @@ impl Mix {
         self.ramp.mul_f64(node as f64 / self.nodes as f64)
     }
 
+    /// When a pod starts, if that is later than its node.
+    ///
+    /// The run is too short to accumulate recently replaced pods. Four late pods on every three nodes take their place,
+    /// which gives [`BATCHES_PER_PERIOD`]. SPIRE's emulated agents already renew their SVIDs at independent times.
+    pub fn late_start(&self, pod: usize) -> Option<Duration> {
+        let node = pod / PODS_PER_NODE;
+        let late_pods = if node.is_multiple_of(3) { 2 } else { 1 };
+        let slots = (PODS_PER_NODE - pod % PODS_PER_NODE) as u32;
+        (!self.is_spire && slots <= late_pods)
+            .then(|| self.node_start(node) + self.ramp * slots / RENEWAL_SLOTS)
+    }
+
     /// When a pod is first replaced, counted from the start of the ramp.
     pub fn first_replacement(&self, pod: usize) -> Duration {
         let phase = (pod as f64 * GOLDEN_RATIO).fract();
         let mut due = self.pod_lifetime.mul_f64(phase);
-        while due <= self.node_start(pod / PODS_PER_NODE) {
+        let node_start = self.node_start(pod / PODS_PER_NODE);
+        while due <= self.late_start(pod).unwrap_or(node_start) {
             due += self.pod_lifetime;
         }
         due
@@ -101,6 +118,10 @@ mod tests {
         };
         let measured = Vec::from_iter((0..1_000).filter(|node| mix.is_measured(*node)));
         assert_eq!(measured, [0, 334, 667]);
+        let late = Vec::from_iter((0..20_000).filter_map(|pod| mix.late_start(pod)));
+        assert_eq!(late.len(), 1_334);
+        assert_eq!(late[..2], [144, 72].map(Duration::from_secs));
+        assert!(late.iter().all(|start| *start < period + WARM_UP / 2));
         for window in 15..20 {
             let pods =
                 (0..20_000).filter(|pod| mix.first_replacement(*pod).as_secs() / 120 == window);

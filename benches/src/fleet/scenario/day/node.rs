@@ -178,7 +178,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates the certificates of all nodes, and the entries of their pods.
+    /// Creates the certificates of all nodes, and the entries of the pods that start with them.
     pub async fn register_all(deployment: &Deployment) -> Result<Vec<Self>> {
         let (cluster, mix) = (&deployment.cluster, &deployment.mix);
         let mut nodes = Vec::new();
@@ -194,10 +194,11 @@ impl Node {
                 pods,
             });
         }
-        let pods = nodes.iter().flat_map(|node| &node.pods);
-        let entries = Vec::from_iter(pods.map(|pod| pod.entry(mix)));
+        let pods = nodes.iter_mut().flat_map(|node| &mut node.pods);
+        let pods = Vec::from_iter(pods.filter(|pod| mix.late_start(pod.number).is_none()));
+        let entries = Vec::from_iter(pods.iter().map(|pod| pod.entry(mix)));
         let ids = cluster.admin().create_entries(&entries).await?;
-        for (pod, id) in nodes.iter_mut().flat_map(|node| &mut node.pods).zip(ids) {
+        for (pod, id) in pods.into_iter().zip(ids) {
             pod.entry_ids = vec![id];
         }
         Ok(nodes)

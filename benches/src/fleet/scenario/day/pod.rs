@@ -23,7 +23,7 @@ const JWT_MARGIN: Duration = Duration::from_millis(200);
 
 pub struct Pod {
     /// Unique in the fleet, and kept by the pod's replacements.
-    number: usize,
+    pub number: usize,
     generation: usize,
     agent_id: String,
     pub entry_ids: Vec<String>,
@@ -66,6 +66,10 @@ impl Pod {
 
     /// Never returns.
     pub async fn run(mut self, deployment: &Deployment, agent: &Agent, origin: Instant) {
+        if let Some(start) = deployment.mix.late_start(self.number) {
+            sleep_until(origin + start).await;
+            Box::pin(self.replace_entry(deployment)).await;
+        }
         let mut end = origin + deployment.mix.first_replacement(self.number);
         loop {
             if let Ok(Err(error)) = timeout_at(end, Box::pin(self.work(deployment, agent))).await {

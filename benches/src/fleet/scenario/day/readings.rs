@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use super::mix::{JWT_PODS_PER_NODE, Mix, PODS_PER_NODE};
+use super::mix::{BATCHES_PER_PERIOD, JWT_PODS_PER_NODE, Mix, PODS_PER_NODE};
 use super::node::Deployment;
 use crate::daemon::Daemon;
 use crate::fleet::polling_agent::POLL_INTERVAL;
@@ -115,7 +115,7 @@ impl Readings {
             let commits = (
                 "commits",
                 usage.commits(),
-                jwt + 2.0 * renewals + 3.0 * turnover,
+                jwt + (BATCHES_PER_PERIOD + 1.0) * renewals + 3.0 * turnover,
             );
             let jwt_svids = usage.events(r#"svids_issued_total{kind="jwt"}"#);
             (
