@@ -11,7 +11,7 @@ pub fn is_login_paused(problem: &str) -> bool {
 
 /// Returns true if a federation's problem will persist until an operator supplies a new bundle or CA.
 ///
-/// Problems are stored in the state as text, and may have been recorded by servers running earlier releases.
+/// Servers up to release 0.5 report no code for the cause, and the problems that they recorded survive an upgrade.
 #[must_use]
 pub fn is_trust_problem(problem: &str) -> bool {
     const MARKERS: [&str; 5] = [
@@ -21,5 +21,10 @@ pub fn is_trust_problem(problem: &str) -> bool {
         "an older bundle",
         "there is no bundle of",
     ];
-    MARKERS.iter().any(|marker| problem.contains(marker))
+    // Only leading codes count, because the rest may quote the endpoint.
+    let mut codes = problem.split(": ").map_while(Code::parse);
+    match codes.find(|code| *code != code::BUNDLE_NOT_REFRESHED) {
+        Some(cause) => cause == code::PARTNER_UNTRUSTED,
+        None => MARKERS.iter().any(|marker| problem.contains(marker)),
+    }
 }

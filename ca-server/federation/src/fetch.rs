@@ -22,6 +22,7 @@ use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::unverified_client::unverified_client_config;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, tls_client_config};
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code::{self, Code};
 use mintmark_proto::size_limits::{BUNDLE_BYTES_MAX, STATEMENT_BYTES_MAX};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -89,6 +90,20 @@ pub enum FetchError {
         url: EndpointUrl,
         source: DocumentError,
     },
+}
+
+impl FetchError {
+    /// Returns the code that tells clients whether a new bundle or CA is needed.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        match self {
+            Self::NoBundle(_) => code::PARTNER_UNTRUSTED,
+            Self::Http(error) | Self::PinRevoked(error) if error.is_untrusted_issuer() => {
+                code::PARTNER_UNTRUSTED
+            }
+            _ => code::PARTNER_FETCH_FAILED,
+        }
+    }
 }
 
 /// A bundle and the redirects that led to it.

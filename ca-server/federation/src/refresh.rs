@@ -18,6 +18,7 @@ use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::federation::{BundleEndpoint, BundleFreshness, next_fetch_delay};
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::raft::v1::{Actor, RecordBundleFetch, Refusal, command};
 use mintmark_runtime::backoff::random_fraction;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -40,19 +41,20 @@ const FIRST_FETCH_JITTER_MAX: Duration = Duration::from_secs(3);
 /// How often a successful fetch is recorded if the bundle is unchanged.
 const RECORD_PERIOD: Duration = Duration::from_secs(60);
 
-/// An error refreshing a bundle.
+/// An error refreshing a bundle. The CLI of release 0.5 matches the words listed in `legacy_messages`, so keep them.
 #[derive(Debug, Error)]
 pub enum RefreshError {
     /// The trust domain has no bundle endpoint.
     #[error("no bundle endpoint of {0} is known")]
     NoEndpoint(TrustDomain),
     /// The fetch failed.
-    #[error("the bundle could not be fetched")]
+    #[error("{code}: the bundle could not be fetched", code = .0.code())]
     Fetch(#[from] FetchError),
     /// The fetched bundle is older than the stored one.
     #[error(
-        "the endpoint serves an older bundle: sequence number {fetched_sequence} after {stored_sequence}. If {trust_domain} \
-         rebuilt its cluster, run `mintmark federation create` with a new invitation"
+        "{code}: the endpoint serves an older bundle: sequence number {fetched_sequence} after {stored_sequence}. \
+         If {trust_domain} rebuilt its cluster, run `mintmark federation create` with a new invitation",
+        code = code::PARTNER_UNTRUSTED
     )]
     SequenceRollback {
         trust_domain: TrustDomain,
@@ -60,7 +62,7 @@ pub enum RefreshError {
         fetched_sequence: u64,
     },
     /// The bundle could not be stored.
-    #[error("the bundle was fetched, and not accepted: {0}")]
+    #[error("{code}: the bundle was fetched, and not accepted: {0}", code = code::PARTNER_FETCH_FAILED)]
     NotRecorded(String),
 }
 

@@ -14,7 +14,7 @@ use mintmark_identity::federation::{
     BundleEndpoint, EndpointProfile, EndpointUrl, next_fetch_delay,
 };
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::legacy_messages::is_trust_problem;
+use mintmark_proto::code;
 use mintmark_runtime::error_text::describe_with_causes;
 
 use super::world::SharedWorld;
@@ -92,7 +92,8 @@ async fn poll(world: &SharedWorld, fetcher: &BundleFetcher, mut partner: Partner
             Ok(_) => failures += 1,
             Err(error) => {
                 let problem = describe_with_causes(&error);
-                partner.trust_problem = is_trust_problem(&problem).then_some(problem);
+                partner.trust_problem =
+                    (error.code() == code::PARTNER_UNTRUSTED).then_some(problem);
                 failures += 1;
             }
         }

@@ -427,6 +427,14 @@ codes! {
         "The server has no bundle endpoint, so other trust domains cannot fetch the trust bundle from it.",
         "Set `federation.listen` in a server's configuration and restart it, then run `mintmark federation invite` \
          there. See `mintmark help guides/federation`.";
+    PARTNER_UNTRUSTED = 1392:
+        "No trusted authority signed a bundle endpoint's certificate, or the endpoint serves an older bundle.",
+        "Run `mintmark federation invite` in the other trust domain, and pass the output to \
+         `mintmark federation create DOMAIN --invitation FILE` in this one. For an `https_web` endpoint, add its CA \
+         as the message describes.";
+    PARTNER_FETCH_FAILED = 1393:
+        "Another trust domain's bundle cannot be fetched or stored, for a reason that a new bundle or CA would not fix.",
+        "Check the cause in the message. The servers retry automatically.";
     INTERNAL = 1399:
         "Internal server error.",
         "This is a bug: report it with the request ID from the log.";

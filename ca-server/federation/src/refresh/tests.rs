@@ -131,6 +131,7 @@ async fn fed_04_05_54_55_an_endpoint_is_asked_as_often_as_its_bundle_wants_and_n
     let (sequence, problem) = world.known();
     assert_eq!(sequence, Some(2), "the last bundle stays");
     assert!(problem.contains("500"), "{problem}");
+    assert!(problem.contains("MM-1393"), "{problem}");
     assert!(!is_trust_problem(&problem));
 
     world.endpoint.behaviour().status = 200;
@@ -166,6 +167,19 @@ async fn fed_47_the_last_bundle_says_who_the_endpoint_is() {
     );
     let (_, problem) = world.known();
     assert!(is_trust_problem(&problem), "{problem}");
+}
+
+#[test]
+fn quoted_text_cannot_imitate_a_trust_problem() {
+    let quoted = format!("{}: UnknownIssuer", code::PARTNER_UNTRUSTED);
+    let problem = RefreshError::NotRecorded(quoted);
+    for prefix in [String::new(), format!("{}: ", code::BUNDLE_NOT_REFRESHED)] {
+        assert!(!is_trust_problem(&format!("{prefix}{problem}")));
+        assert!(
+            is_trust_problem(&format!("{prefix}UnknownIssuer")),
+            "an older server"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

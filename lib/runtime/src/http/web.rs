@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::address::{WebAddress, WebLocation};
 use super::client::HttpError;
 use crate::host::Host;
+use crate::tls::failure::is_untrusted_issuer;
 
 mod pool;
 mod request;
@@ -62,6 +63,12 @@ pub enum WebError {
 }
 
 impl WebError {
+    /// Returns true if no trusted authority signed the server's certificate.
+    #[must_use]
+    pub fn is_untrusted_issuer(&self) -> bool {
+        matches!(self, Self::Http(HttpError::Connect { source, .. }) if is_untrusted_issuer(source))
+    }
+
     /// Returns true if a retry may succeed without any configuration change.
     #[must_use]
     pub fn is_temporary(&self) -> bool {

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use mintmark_identity::svid::x509::X509SvidError;
+use mintmark_identity::tls::PeerRejected;
 use rustls::{AlertDescription, CertificateError, Error, PeerIncompatible};
 
 use super::web::is_ca_used_as_leaf;
@@ -18,6 +20,36 @@ pub enum TrustSource {
     Configured,
     /// A SPIFFE bundle. Such connections always use TLS 1.3.
     Spiffe,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{what} ({error}); {next_step}")]
+struct ExplainedFailure {
+    what: &'static str,
+    error: io::Error,
+    next_step: String,
+}
+
+/// Returns true if a handshake failed because no trusted authority signed the server's certificate.
+#[must_use]
+pub fn is_untrusted_issuer(error: &io::Error) -> bool {
+    let Some(inner) = error.get_ref() else {
+        return false;
+    };
+    if let Some(explained) = inner.downcast_ref::<ExplainedFailure>() {
+        return is_untrusted_issuer(&explained.error);
+    }
+    let Some(Error::InvalidCertificate(problem)) = inner.downcast_ref() else {
+        return false;
+    };
+    match problem {
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => true,
+        CertificateError::Other(other) => matches!(
+            other.0.downcast_ref(),
+            Some(PeerRejected::Svid(X509SvidError::Signature))
+        ),
+        _ => false,
+    }
 }
 
 /// Rewrites a handshake error, keeping its kind and the TLS library's text. Other errors are returned unchanged.
@@ -68,9 +100,14 @@ pub fn explain_tls_failure(
         _ => None,
     };
     match explanation {
-        Some((what, next_step)) => {
-            io::Error::new(error.kind(), format!("{what} ({error}); {next_step}"))
-        }
+        Some((what, next_step)) => io::Error::new(
+            error.kind(),
+            ExplainedFailure {
+                what,
+                error,
+                next_step,
+            },
+        ),
         None => error,
     }
 }
