@@ -88,9 +88,8 @@ pub fn run(command: ConfigCommand, context: &Context) -> LocalBoxFuture<'_, Resu
                 .problems(&*context.host.disk)
                 .into_iter()
                 .map(|problem| {
-                    let (what, fix) = problem.rsplit_once("; ").unwrap_or((&problem, ""));
-                    Finding::new("configuration", Severity::Warning, what)
-                        .fix(fix)
+                    Finding::new("configuration", Severity::Warning, problem.what)
+                        .fix(problem.fix)
                         .with_reason(
                             "a daemon with this shell's environment may be unable to reach other services",
                         )

@@ -102,7 +102,7 @@ impl DaemonProcess {
         let log = init_logging(config.log_format(), config.log_filter(), clock)?;
         log_panics();
         for problem in host.outbound.problems(&*host.disk) {
-            tracing::warn!(problem, "invalid setting for outbound connections");
+            tracing::warn!(%problem, "invalid setting for outbound connections");
         }
         disable_dumps_and_ptrace();
         raise_open_files_limit();

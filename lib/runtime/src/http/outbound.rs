@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::host_list::{HostList, normalized_name};
-use super::proxy::{InvalidProxy, Proxy};
+use super::proxy::Proxy;
 use crate::disk::Disk;
 use crate::environment::Environment;
 use crate::host::Host;
@@ -20,11 +20,21 @@ use crate::tls::system_roots::read_ca_bundle;
 /// The variable that lists the hosts that may use TLS 1.2.
 pub const TLS12_HOSTS_VARIABLE: &str = "MINTMARK_TLS12_HOSTS";
 
+/// An environment variable that cannot take effect.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{what}; {fix}")]
+pub struct InvalidSetting {
+    /// The variable and its problem.
+    pub what: String,
+    /// The next step.
+    pub fix: &'static str,
+}
+
 /// The outbound settings of a process. The default uses no proxy, the system roots and TLS 1.3.
 #[derive(Clone, Debug, Default)]
 pub struct OutboundSettings {
-    https_proxy: Option<Result<Proxy, InvalidProxy>>,
-    http_proxy: Option<Result<Proxy, InvalidProxy>>,
+    https_proxy: Option<Result<Proxy, InvalidSetting>>,
+    http_proxy: Option<Result<Proxy, InvalidSetting>>,
     no_proxy: HostList,
     ca_file: Option<PathBuf>,
     tls12_hosts: HostList,
@@ -57,19 +67,18 @@ impl OutboundSettings {
         self.tls12_hosts.contains(address)
     }
 
-    /// Describes each setting that cannot take effect. Each description is followed by a semicolon and a suggested fix.
+    /// Describes each setting that cannot take effect.
     #[must_use]
-    pub fn problems(&self, disk: &dyn Disk) -> Vec<String> {
+    pub fn problems(&self, disk: &dyn Disk) -> Vec<InvalidSetting> {
         let proxies = [&self.https_proxy, &self.http_proxy].into_iter().flatten();
         let invalid = proxies.clone().filter_map(|proxy| proxy.as_ref().err());
-        let mut problems: Vec<String> = invalid.map(ToString::to_string).collect();
+        let mut problems: Vec<_> = invalid.cloned().collect();
         let no_proxy = (proxies.count() > 0).then_some(("NO_PROXY", &self.no_proxy));
         let tls12_hosts = (TLS12_HOSTS_VARIABLE, &self.tls12_hosts);
         for (name, list) in no_proxy.into_iter().chain([tls12_hosts]) {
-            problems.extend(list.invalid.iter().map(|entry| {
-                format!(
-                    "{name} contains {entry:?}, which matches no host; use a host name, an IP address or a CIDR range"
-                )
+            problems.extend(list.invalid.iter().map(|entry| InvalidSetting {
+                what: format!("{name} contains {entry:?}, which matches no host"),
+                fix: "use a host name, an IP address or a CIDR range",
             }));
         }
         problems.extend(self.ca_file_problem(disk));
@@ -81,13 +90,16 @@ impl OutboundSettings {
         self.ca_file.as_deref()
     }
 
-    pub(crate) fn ca_file_problem(&self, disk: &dyn Disk) -> Option<String> {
+    pub(crate) fn ca_file_problem(&self, disk: &dyn Disk) -> Option<InvalidSetting> {
         let path = self.ca_file()?;
         let problem = read_ca_bundle(disk, path).problem?;
-        Some(format!(
-            "SSL_CERT_FILE points to {}, which {problem}; set it to a readable PEM file of CA certificates",
-            path.display()
-        ))
+        Some(InvalidSetting {
+            what: format!(
+                "SSL_CERT_FILE points to {}, which {problem}",
+                path.display()
+            ),
+            fix: "set it to a readable PEM file of CA certificates",
+        })
     }
 
     /// Returns the proxy for a destination, or `None` to connect directly.
@@ -95,7 +107,7 @@ impl OutboundSettings {
         &self,
         address: &Address,
         is_https: bool,
-    ) -> Result<Option<&Proxy>, InvalidProxy> {
+    ) -> Result<Option<&Proxy>, InvalidSetting> {
         if is_host_local(address) || self.no_proxy.contains(address) {
             return Ok(None);
         }
@@ -105,7 +117,7 @@ impl OutboundSettings {
             &self.http_proxy
         };
         let proxy = proxy.as_ref().map(Result::as_ref).transpose();
-        proxy.map_err(InvalidProxy::clone)
+        proxy.map_err(InvalidSetting::clone)
     }
 }
 

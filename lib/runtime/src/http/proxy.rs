@@ -18,6 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::ALPN_HTTP1;
 use super::client::USER_AGENT;
 use super::host_list::normalized_name;
+use super::outbound::InvalidSetting;
 use crate::dial::{DialTarget, dial};
 use crate::error_text::describe_with_causes;
 use crate::host::Host;
@@ -52,14 +53,6 @@ pub(crate) struct Proxy {
     pub(super) authorization: Option<HeaderValue>,
 }
 
-/// A proxy variable that cannot be used.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{variable} {problem}; set it to http://[USER:PASSWORD@]HOST:PORT, or unset it")]
-pub(crate) struct InvalidProxy {
-    variable: &'static str,
-    problem: &'static str,
-}
-
 impl fmt::Display for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the proxy {} ({})", self.address, self.variable)
@@ -69,8 +62,11 @@ impl fmt::Display for Proxy {
 impl Proxy {
     /// Parses `[http[s]://][USER[:PASSWORD]@]HOST[:PORT][/]`. Special characters in a password may be percent-encoded,
     /// but need not be.
-    pub(super) fn parse(variable: &'static str, text: &str) -> Result<Self, InvalidProxy> {
-        let invalid = |problem| InvalidProxy { variable, problem };
+    pub(super) fn parse(variable: &'static str, text: &str) -> Result<Self, InvalidSetting> {
+        let invalid = |problem: &str| InvalidSetting {
+            what: format!("{variable} {problem}"),
+            fix: "set it to http://[USER:PASSWORD@]HOST:PORT, or unset it",
+        };
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         let (is_https, default_port) = match scheme.to_ascii_lowercase().as_str() {
             "http" => (false, 80),

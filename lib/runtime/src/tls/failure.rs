@@ -118,12 +118,10 @@ fn explain_certificate(
     trust: TrustSource,
 ) -> Option<(&'static str, String)> {
     let add = |what: &str| match trust {
-        TrustSource::System => host
-            .outbound
-            .ca_file_problem(&*host.disk)
-            .unwrap_or_else(|| {
-                format!("add {what} to a PEM file, and set SSL_CERT_FILE to that file")
-            }),
+        TrustSource::System => host.outbound.ca_file_problem(&*host.disk).map_or_else(
+            || format!("add {what} to a PEM file, and set SSL_CERT_FILE to that file"),
+            |problem| problem.to_string(),
+        ),
         _ => format!("add {what} to the CA file that is configured for this server"),
     };
     Some(match problem {

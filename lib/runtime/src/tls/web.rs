@@ -62,6 +62,7 @@ pub fn third_party_config(
     let roots = roots.unwrap_or_else(|| load_system_roots(host));
     if is_system && roots.is_empty() {
         let problem = host.outbound.ca_file_problem(&*host.disk);
+        let problem = problem.as_ref().map(ToString::to_string);
         return Err(Error::General(problem.unwrap_or_else(|| {
             "this host has no root certificates; install the ca-certificates package, or set SSL_CERT_FILE".to_owned()
         })));

@@ -162,7 +162,7 @@ async fn an_unusable_proxy_is_reported_and_never_bypassed() {
         let host = &world.web.host;
         let problems = host.outbound.problems(&*host.disk);
         assert_eq!(problems.len(), 1);
-        assert_contains(&text, &problems[0]);
+        assert_contains(&text, &problems[0].to_string());
         assert!(
             !text.contains("hunter2") && server.all().is_empty(),
             "{text}"
