@@ -45,7 +45,8 @@ pub struct OsDisk;
 impl Disk for OsDisk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = open(path)?;
-        let mut content = Vec::new();
+        // Without a capacity, reads start at 32 bytes, and a certificate takes seven system calls.
+        let mut content = Vec::with_capacity(4096);
         // Read one extra byte to distinguish "too large" from "exactly at the limit".
         file.take(READ_LEN_MAX.saturating_add(1))
             .read_to_end(&mut content)?;
