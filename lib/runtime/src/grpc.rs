@@ -12,7 +12,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::panic::AssertUnwindSafe;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ use tonic::service::Routes;
 use tower::ServiceExt as _;
 
 use self::close_policy::CloseCheck;
+use self::coalesced_stream::CoalescedStream;
 use self::deadline::CallDeadlines;
 use self::keep_alive_timer::KeepAliveTimer;
 use self::open_calls::OpenCalls;
@@ -51,6 +52,7 @@ use crate::tls::ServerConfigSource;
 pub mod authority_header;
 mod channel;
 mod close_policy;
+mod coalesced_stream;
 mod deadline;
 mod filtered_stream;
 mod hpack;
@@ -423,19 +425,23 @@ impl ListenerContext {
             // that.
             Box::pin(Arc::clone(&shared).call(Arc::clone(&connection), request))
         });
+        let stream = CoalescedStream::new(stream);
         // Box the connection, because otherwise every future that it is moved through would reserve space for a copy.
-        let connection = Box::new(builder.serve_connection(TokioIo::new(stream), service));
+        let connection = Box::new(builder.serve_connection(TokioIo::new(stream.clone()), service));
         async move {
-            let served = serve_connection(
+            let served = pin!(serve_connection(
                 connection,
                 |connection| Pin::new(&mut **connection.get_mut()).graceful_shutdown(),
                 self.wait_until_closed_or_idle(calls, &close),
                 self.lifetime(),
-            );
-            match served.await {
-                Some(Ok(())) => {}
-                Some(Err(error)) => tracing::debug!(%error, peer = name, "connection failed"),
-                None => tracing::debug!(peer = name, "connection closed with calls in progress"),
+            ));
+            match stream.drive(served).await {
+                Ok(Some(Ok(()))) => {}
+                Ok(Some(Err(error))) => tracing::debug!(%error, peer = name, "connection failed"),
+                Ok(None) => {
+                    tracing::debug!(peer = name, "connection closed with calls in progress");
+                }
+                Err(error) => tracing::debug!(%error, peer = name, "connection failed"),
             }
         }
     }
