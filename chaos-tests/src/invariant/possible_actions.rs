@@ -15,7 +15,7 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::{Entry, Role};
 use mintmark_state::testing::{
-    grant, id_from_byte, put_grant, selectors, set_suspended, unidentified_actor,
+    grant, id_from_byte, local_actor, put_grant, selectors, set_suspended, unidentified_actor,
 };
 use mintmark_state::{COMMAND_VERSION, State, encode_action};
 
@@ -79,11 +79,13 @@ pub fn person(who: u8, key: &SigningKey) -> Actor {
 pub fn possible_actions(state: &State, actor: &Actor, at: Timestamp) -> PossibleActions {
     // A refusal only adds an audit event, so one copy serves until a command is accepted.
     let mut unchanged = None;
-    let needed = |(name, action)| {
+    let needed = |(name, action): (_, Body)| {
         let copy = unchanged.get_or_insert_with(|| state.clone());
-        let needed = approvals_needed(copy, actor, action, at)?;
+        let needed = approvals_needed(copy, actor, action.clone(), at)?;
+        // Approval does not help with an action that is refused to everybody, for example while witnesses are overdue.
+        let is_possible = needed == 0 || try_command(copy, local_actor(), action, at);
         unchanged = None;
-        Some((name, needed))
+        is_possible.then_some((name, needed))
     };
     actions(at).into_iter().filter_map(needed).collect()
 }
