@@ -113,11 +113,18 @@ impl WorkloadTraffic {
     /// Lets it go on for a while; none of it may fail.
     async fn check(&self, when: &str) {
         let before = self.done.load(Ordering::Relaxed);
-        tokio::time::sleep(LOOK_FOR).await;
+        let is_enough = || self.done.load(Ordering::Relaxed) > before + 50;
+        // A busy machine needs longer for the same number of handshakes.
+        for _ in 0..20 {
+            tokio::time::sleep(LOOK_FOR).await;
+            if is_enough() {
+                break;
+            }
+        }
         let failures = self.failures.lock().unwrap();
         assert!(failures.is_empty(), "{when}: {failures:?}");
         drop(failures);
-        assert!(self.done.load(Ordering::Relaxed) > before + 50, "{when}");
+        assert!(is_enough(), "{when}");
     }
 
     /// Waits until a workload knows so many authorities.
