@@ -34,6 +34,8 @@ struct Contents {
     bytes_read: u64,
     /// The number of requests after which the store is down.
     down_after: Option<u64>,
+    /// The number of requests after which all objects vanish.
+    vanishes_after: Option<u64>,
     is_full: bool,
     is_write_once: bool,
     loses_writes: bool,
@@ -48,6 +50,12 @@ impl MemoryStore {
     pub fn fail_after(&self, requests: u64) {
         let mut contents = self.0.lock();
         contents.down_after = Some(contents.requests + requests);
+    }
+
+    /// Serves this many more requests, and then loses all objects but stays writable, like an unmounted volume.
+    pub fn vanish_after(&self, requests: u64) {
+        let mut contents = self.0.lock();
+        contents.vanishes_after = Some(contents.requests + requests);
     }
 
     pub fn set_full(&self, is_full: bool) {
@@ -160,6 +168,9 @@ impl MemoryStore {
 
     fn request(&self) -> Result<MutexGuard<'_, Contents>, ObjectError> {
         let mut contents = self.0.lock();
+        if contents.vanishes_after == Some(contents.requests) {
+            contents.objects.clear();
+        }
         contents.requests += 1;
         if contents
             .down_after

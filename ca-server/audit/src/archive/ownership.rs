@@ -58,6 +58,7 @@ impl Round {
         };
         let is_new = content.is_none();
         if is_new {
+            self.confirm_ownership().await?;
             store.create(&path, own.to_string().into()).await?;
             content = store.get(&path).await?;
         }
@@ -100,13 +101,13 @@ impl Round {
         let (store, Some(part)) = (self.store()?, self.storage.parts.last()) else {
             return Ok(false);
         };
-        Ok(store
-            .get_if_readable(&join(&part.log, DESCRIPTION))
-            .await?
-            .is_some()
-            || !ArchivedLog::checkpoint_sizes(&*store, &part.log)
-                .await?
-                .is_empty())
+        let description = join(&part.log, DESCRIPTION);
+        if store.get_if_readable(&description).await?.is_some() {
+            return Ok(true);
+        }
+        // If the archive vanishes during a round, that round can leave one unrecorded checkpoint in its place.
+        let sizes = ArchivedLog::checkpoint_sizes(&*store, &part.log).await?;
+        Ok(sizes.len() > 1 || sizes.iter().any(|size| *size <= self.storage.archived))
     }
 
     /// Returns true if the operator has removed the archive from every server, and allows drops without a window.

@@ -205,6 +205,19 @@ async fn an_empty_store_is_an_outage_even_if_nothing_was_released() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_archive_that_vanishes_during_a_round_is_an_outage() {
+    for requests in 0..sample_or_exhaustive(5, 12) {
+        let mut site = Site::start().await;
+        let archived = site.run(3).await.archived;
+        site.set(|settings| settings.drop_unarchived = true).await;
+        site.store.vanish_after(requests);
+        let health = site.run(3).await;
+        assert!(health.problem.contains("mount"), "{requests}: {health:?}");
+        assert_eq!(health.archived, archived);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_abandoned_archive_allows_drops_and_a_new_archive() {
     let (mut site, empty) = (Site::released().await, MemoryStore::default());
     site.set(|all| (all.keep_local_seconds, all.drop_unarchived) = (0, true))
