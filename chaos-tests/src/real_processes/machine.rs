@@ -54,7 +54,10 @@ impl Machine {
 
     /// Runs a line that starts a daemon.
     pub fn starts(&self, line: &str) -> RunningProgram {
-        let mut shell = self.shell(line);
+        // Without `exec`, a drop would wait only for the shell, while the daemon may still hold its sockets.
+        let is_simple = line.starts_with("mintmark ") && !line.contains(['&', ';', '|', '\n']);
+        let prefix = if is_simple { "exec " } else { "" };
+        let mut shell = self.shell(&format!("{prefix}{line}"));
         let log = std::fs::File::create(self.0.join("started.log")).unwrap();
         let shell = shell.stdout(log.try_clone().unwrap()).stderr(log);
         RunningProgram(shell.process_group(0).spawn().unwrap())
