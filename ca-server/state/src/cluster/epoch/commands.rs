@@ -13,8 +13,8 @@ use crate::core::command::{
     Apply, Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, When,
 };
 use crate::core::format::{
-    FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_LARGE_RESTORES, FORMAT_RELEASE_0_3, FORMAT_TIME_RESET,
-    server_format,
+    FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_LARGE_RESTORES, FORMAT_REJOINED_NODES, FORMAT_RELEASE_0_3,
+    FORMAT_TIME_RESET, server_format,
 };
 use crate::core::refusals::Decision;
 
@@ -22,10 +22,13 @@ impl ReplicatedCommand for BeginEpoch {
     const APPLY: Apply<Self> = State::begin_epoch;
 
     fn rules(&self) -> Rules<'_> {
+        let mut node_names = self.bans.iter().map(|ban| &ban.node_name_selector);
         let min_format = if self.reset_time_ms.is_some() {
             FORMAT_TIME_RESET
         } else if self.keeps_denied_agents {
             FORMAT_LARGE_RESTORES
+        } else if node_names.any(|name| !name.is_empty()) {
+            FORMAT_REJOINED_NODES
         } else if self.bans.is_empty() {
             FORMAT_EPOCHS
         } else {
