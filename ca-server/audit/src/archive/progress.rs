@@ -110,6 +110,10 @@ impl UploadProgress {
         }
         let mut damaged = round.sync_tiles(&round.released, tiles).await?;
         if let Some(checkpoint) = &checkpoint {
+            // In place of an archive that has just vanished, a recorded checkpoint would pass for the archive.
+            if checkpoint.size <= round.storage.archived {
+                round.confirm_ownership().await?;
+            }
             round.store_checkpoint(checkpoint).await?;
             (self.signed, self.awaits_witnesses_since) = (signed, None);
         }

@@ -218,6 +218,20 @@ async fn an_archive_that_vanishes_during_a_round_is_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_leader_does_not_restart_an_idle_archive_that_vanishes() {
+    for requests in 0..sample_or_exhaustive(5, 12) {
+        let mut site = Site::start().await;
+        site.run(3).await;
+        site.restart_job(Some(&site.store.clone()));
+        site.store.vanish_after(requests);
+        site.run(1).await;
+        site.set(|settings| settings.drop_unarchived = true).await;
+        let health = site.run(3).await;
+        assert!(health.problem.contains("mount"), "{requests}: {health:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_abandoned_archive_allows_drops_and_a_new_archive() {
     let (mut site, empty) = (Site::released().await, MemoryStore::default());
     site.set(|all| (all.keep_local_seconds, all.drop_unarchived) = (0, true))
