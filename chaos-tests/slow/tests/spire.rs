@@ -19,12 +19,11 @@ use std::time::Duration;
 
 use chaos_tests::embedded_server::{MachineAuthority, start_server, trust_bundle};
 use chaos_tests::real_processes::cluster::current_uid;
-use chaos_tests::real_processes::dev::{DevCluster, send_signal};
+use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::setup_folder::SetupFolder;
 use chaos_tests::real_processes::spire::{
     SpireAgent, SpireAgentTarget, SpireServer, run_spire_command, succeeded,
 };
-use chaos_tests::real_processes::wait;
 use mintmark_identity::pem;
 use mintmark_workload_api::source::Settings;
 use mintmark_workload_api::{AllowedPeers, X509Source};
@@ -175,16 +174,6 @@ fn move_machine(setup: &SetupFolder, machine: &str) {
     setup.paste_both(machine, "ca", &generate);
 }
 
-/// Ends our agent there.
-fn stop_agent(setup: &SetupFolder, machine: &str) {
-    for pid in setup.daemons_of(machine) {
-        send_signal(pid, "TERM");
-    }
-    wait::wait_until("our agent ends", PATIENCE, || {
-        setup.daemons_of(machine).is_empty().then_some(())
-    });
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fleet_moves_to_our_servers_and_back_without_a_failed_handshake() {
     let (setup, folder) = (SetupFolder::create(), tempfile::tempdir().unwrap());
@@ -228,7 +217,7 @@ async fn a_fleet_moves_to_our_servers_and_back_without_a_failed_handshake() {
     );
     traffic.check("both machines have moved").await;
 
-    stop_agent(&setup, "a");
+    setup.stop_daemons_of("a");
     let _back = spire.start_agent_again("a", &sockets[0]);
     let back = WorkloadTraffic::svid_of_other(&traffic.server, &ours).await;
     assert_eq!(back, of_spire);

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::{Pid, getpgid};
 use serde::Deserialize;
 
 use super::cluster::current_uid;
@@ -251,12 +251,31 @@ pub fn send_signal(pid: u32, name: &str) {
     }
 }
 
-/// Whether it has ended, even if its parent has not noticed yet.
-fn is_dead(pid: u32) -> bool {
-    let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else {
-        return true;
-    };
+/// Kills a process group, and waits until its members have closed their files.
+pub(super) fn kill_group(group: u32) {
+    let group = Pid::from_raw(group.cast_signed());
+    let _ = killpg(group, Signal::SIGKILL);
+    for process in std::fs::read_dir("/proc").unwrap().flatten() {
+        if let Ok(pid) = process.file_name().to_string_lossy().parse()
+            && getpgid(Some(Pid::from_raw(pid))) == Ok(group)
+        {
+            send_signal(pid.cast_unsigned(), "KILL");
+        }
+    }
+}
+
+/// Whether it has ended, even if its parent has not noticed yet. Its locks and sockets last until its last thread exits.
+pub(super) fn is_dead(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter();
+    let mut stats = threads
+        .flatten()
+        .flatten()
+        .flat_map(|thread| std::fs::read_to_string(thread.path().join("stat")));
     // The state follows the name, which may have any characters in it.
-    let state = stat.rsplit(") ").next().unwrap_or_default();
-    state.starts_with(['Z', 'X'])
+    stats.all(|stat| {
+        stat.rsplit(") ")
+            .next()
+            .unwrap_or_default()
+            .starts_with(['Z', 'X'])
+    })
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::dev::kill_group;
 use super::{binary, wait};
 
 /// How long it may take until a finding changes. A server tries again after a minute to make a backup.
@@ -54,10 +55,7 @@ impl Machine {
 
     /// Runs a line that starts a daemon.
     pub fn starts(&self, line: &str) -> RunningProgram {
-        // Without `exec`, a drop would wait only for the shell, while the daemon may still hold its sockets.
-        let is_simple = line.starts_with("mintmark ") && !line.contains(['&', ';', '|', '\n']);
-        let prefix = if is_simple { "exec " } else { "" };
-        let mut shell = self.shell(&format!("{prefix}{line}"));
+        let mut shell = self.shell(line);
         let log = std::fs::File::create(self.0.join("started.log")).unwrap();
         let shell = shell.stdout(log.try_clone().unwrap()).stderr(log);
         RunningProgram(shell.process_group(0).spawn().unwrap())
@@ -98,8 +96,7 @@ pub struct RunningProgram(Child);
 impl Drop for RunningProgram {
     fn drop(&mut self) {
         // The shell may have started the daemon as a process of its own.
-        let group = format!("-{}", self.0.id());
-        let _ = Command::new("kill").args(["-KILL", "--", &group]).status();
+        kill_group(self.0.id());
         let _ = self.0.wait();
     }
 }

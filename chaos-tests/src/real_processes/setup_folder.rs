@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 use super::cluster::WAIT_MAX;
-use super::dev::send_signal;
+use super::dev::{is_dead, send_signal};
 use super::{binary, free_address, wait};
 
 fn check_success(output: &Output, line: &str) {
@@ -142,11 +142,17 @@ impl SetupFolder {
 
     /// Ends them all, and waits until they have.
     pub fn stop(&self) {
-        for pid in self.daemons() {
-            send_signal(pid, "TERM");
+        self.stop_daemons_of("");
+    }
+
+    /// Stops one machine's daemons, and waits until they have exited.
+    pub fn stop_daemons_of(&self, name: &str) {
+        let daemons = self.daemons_of(name);
+        for pid in &daemons {
+            send_signal(*pid, "TERM");
         }
-        wait::wait_until("the daemons end", WAIT_MAX, || {
-            self.daemons().is_empty().then_some(())
+        wait::wait_until("the daemons exit", WAIT_MAX, || {
+            daemons.iter().all(|pid| is_dead(*pid)).then_some(())
         });
     }
 }

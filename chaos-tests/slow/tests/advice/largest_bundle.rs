@@ -9,7 +9,7 @@ use mintmark_proto::size_limits::{
     BUNDLE_BYTES_MAX, BUNDLE_GROWTH_BYTES_MAX, GRPC_DEFAULT_BYTES_MAX,
 };
 
-use super::nodes::{PATIENCE, RUN_AGENT, join_node, machine, register, stop, wait_for_token};
+use super::nodes::{PATIENCE, RUN_AGENT, join_node, machine, register, wait_for_token};
 
 mod grpc;
 
@@ -87,7 +87,7 @@ fn the_largest_bundle_is_federated_and_restored_and_allows_full_batches() {
     server.runs(
         "mintmark backup create full.age --recipient $(mintmark backup keygen backup.key -o name)",
     );
-    stop(&site, "setup.test");
+    site.stop_daemons_of("setup.test");
     server.runs(&format!(
         "rm -r server/data server/keys && mintmark backup restore full.age --key-file backup.key --config server.toml \
          --accept-lost-denials --pin {}",
@@ -124,7 +124,7 @@ fn every_call_works_with_the_largest_post_quantum_bundle() {
     });
 
     // Resuming presents that statement.
-    stop(&site, "node");
+    site.stop_daemons_of("node");
     wait_until("the agent's SVID expires", PATIENCE, || {
         site.json("a", &["agent", "list", "--state", "expired"])
             .get(0)
@@ -143,7 +143,7 @@ fn every_call_works_with_the_largest_post_quantum_bundle() {
     }
 
     // After the advised rotation, the agent presents its statement to obtain the new bundle.
-    stop(&site, "node");
+    site.stop_daemons_of("node");
     server.runs(&format!(
         "{} --kind x509 --deadline 10s --wait",
         commands(&refusal)[0]

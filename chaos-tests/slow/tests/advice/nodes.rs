@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use chaos_tests::real_processes::dev::send_signal;
 use chaos_tests::real_processes::fault::clock::FakeClock;
 use chaos_tests::real_processes::fault::require;
 use chaos_tests::real_processes::machine::{Machine, RunningProgram};
@@ -48,15 +47,6 @@ pub fn wait_for_token(node: &Machine) {
     });
 }
 
-pub fn stop(site: &SetupFolder, name: &str) {
-    for pid in site.daemons_of(name) {
-        send_signal(pid, "TERM");
-    }
-    wait_until("the daemon exits", PATIENCE, || {
-        site.daemons_of(name).is_empty().then_some(())
-    });
-}
-
 /// Returns two servers, so that one of them is not the agent's, and a node whose agent is stopped.
 fn two_servers_and_a_node(site: &SetupFolder, agent_svid_ttl: &str) -> ([Machine; 2], Machine) {
     let first = site.first("a");
@@ -67,7 +57,7 @@ fn two_servers_and_a_node(site: &SetupFolder, agent_svid_ttl: &str) -> ([Machine
         &["cluster", "settings", "--agent-svid-ttl", agent_svid_ttl],
     );
     let node = join_node(site, "node");
-    stop(site, "node");
+    site.stop_daemons_of("node");
     (["a", "b"].map(|name| machine(site, name)), node)
 }
 
@@ -106,7 +96,7 @@ fn a_wrong_node_clock_is_named_everywhere_until_it_is_corrected() {
 
     // With these offsets, no server's certificate is valid.
     for (offset, direction) in [(7_200, "ahead of"), (-7_200, "behind")] {
-        stop(&site, "node");
+        site.stop_daemons_of("node");
         clock.set_offset(offset);
         let _agent = start_with(&node, &clock);
         node.is_told("node-clocks", "warning");

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use chaos_tests::counterparts::Moto;
 use chaos_tests::real_processes::binary::mintmark_binary;
-use chaos_tests::real_processes::dev::send_signal;
 use chaos_tests::real_processes::free_address::free_address;
 use chaos_tests::real_processes::guide::indented_lines;
 use chaos_tests::real_processes::machine::Machine;
@@ -214,12 +213,7 @@ impl Cloud {
     }
 
     pub fn stop(&self, machine: &str) {
-        for pid in self.folder.daemons_of(machine) {
-            send_signal(pid, "TERM");
-        }
-        wait_until("the daemon stops", PATIENCE, || {
-            self.folder.daemons_of(machine).is_empty().then_some(())
-        });
+        self.folder.stop_daemons_of(machine);
     }
 
     pub fn lose_disk(&self, vm: &Vm) {
