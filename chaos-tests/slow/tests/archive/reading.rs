@@ -38,6 +38,10 @@ fn read_across_the_boundary(store: &Store, torchwood: &Torchwood) {
     let mut site = Site::start(&store.config());
     let log = site.log();
     site.mint("early");
+    eventually("the minted SVID is detected", || {
+        let events = site.run(&format!("{} -o json", QUERIES[1]));
+        events.contains("detection.find").then_some(())
+    });
     site.run("audit copy old-copy --leaves");
     // The witness stops here, so that it later needs a consistency proof from a released size.
     let witness_address = start_witness(&site, &log, "127.0.0.1:0").listen.clone();
