@@ -276,7 +276,11 @@ fn log_of_a_full_disk() -> String {
         .arg("--fsize=16384")
         .status();
     assert!(limited.unwrap().success());
-    assert!(cluster.run_json(&["token", "generate"]).is_none());
+    // The start of the journal is below the limit, so some commits may still succeed.
+    wait::wait_until("a commit fails", PATIENCE, || {
+        let token = cluster.run_json(&["token", "generate"]);
+        token.is_none().then_some(())
+    });
     told(&cluster, "server-1", "disk full");
     taken + &cluster.log_of("server-1")
 }
