@@ -16,22 +16,21 @@ use crate::sim::operator::OperatorOrder;
 use crate::sim::server::FIRST_SERVER;
 
 /// Without that a run shows nothing.
-const WENT: &str = "the power goes that is to go";
+const POWER_WAS_CUT: &str = "the planned power cut happens";
 /// Coming back takes about so many effects.
 const COMING_BACK: u64 = 60;
 
 impl Simulation<'_> {
-    /// Has the power go that the plan wants to go.
+    /// Schedules the planned power cut.
     pub(super) fn arm_power_cut(&self) {
         if let Some(cut) = &self.plan.power_cut {
-            self.world
-                .machine(&cut.machine)
-                .disk()
-                .cut_power_at_effect(cut.effect);
+            let disk = self.world.machine(&cut.machine).disk();
+            // Effects of the set-up, such as creating the archive's directory, have already happened.
+            disk.cut_power_at_effect(cut.effect.max(disk.effects().total()));
         }
     }
 
-    /// From now on none goes.
+    /// Cancels further power cuts, and fails if the planned one has not happened.
     pub(super) fn end_power_cuts(&mut self) -> Result<(), InvariantViolation> {
         let machines = self.world.lock().machines.clone().into_iter();
         let effects = machines.map(|(name, machine)| (name, machine.disk().effects()));
@@ -44,8 +43,12 @@ impl Simulation<'_> {
             .disk()
             .clear_planned_faults();
         if self.power_cuts == 0 {
-            let seen = format!("it did not come to {cut}");
-            return Err(InvariantViolation::new(WENT, self.sim.elapsed(), seen));
+            let seen = format!("the run did not reach {cut}");
+            return Err(InvariantViolation::new(
+                POWER_WAS_CUT,
+                self.sim.elapsed(),
+                seen,
+            ));
         }
         Ok(())
     }
