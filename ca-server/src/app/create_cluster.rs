@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::state::v1::{Server, Settings};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_signer::{VaultPublicKey, generate_cluster_keys};
-use mintmark_state::FORMAT_NEWEST;
+use mintmark_state::{FORMAT_NEWEST, State};
 
 use super::error::StartError;
 use super::identity_files::PeerKey;
@@ -103,24 +103,37 @@ impl NewCluster {
     /// # Errors
     /// Fails if a command is not committed or is rejected.
     pub async fn propose(self, consensus: &Consensus) -> Result<(), StartError> {
-        let actor = Actor::server(FIRST_SERVER_ID);
-        let format = RaiseFormat {
-            format: FORMAT_NEWEST,
-        };
-        for body in [
-            command::Body::InitializeCluster(self.body),
-            command::Body::RaiseFormat(format),
-        ] {
-            let proposed = consensus.propose(body, actor.clone(), None).await;
-            let result = proposed
-                .map_err(|error| StartError::Init(describe_with_causes(&error)))?
-                .result;
-            if result.refusal() != Refusal::Unspecified {
-                return Err(StartError::Init(result.detail));
-            }
-        }
-        Ok(())
+        commit(consensus, command::Body::InitializeCluster(self.body)).await?;
+        finish_creation(consensus).await
     }
+}
+
+/// Raises the format of a cluster whose only audit event is its initialization. A restart may separate the two commands.
+///
+/// # Errors
+/// Fails if the command is not committed or is rejected.
+pub async fn finish_creation(consensus: &Consensus) -> Result<(), StartError> {
+    if consensus.read(State::audit_size) > 1 {
+        return Ok(());
+    }
+    let format = FORMAT_NEWEST;
+    commit(
+        consensus,
+        command::Body::RaiseFormat(RaiseFormat { format }),
+    )
+    .await
+}
+
+async fn commit(consensus: &Consensus, body: command::Body) -> Result<(), StartError> {
+    let actor = Actor::server(FIRST_SERVER_ID);
+    let proposed = consensus.propose(body, actor, None).await;
+    let result = proposed
+        .map_err(|error| StartError::Init(describe_with_causes(&error)))?
+        .result;
+    if result.refusal() != Refusal::Unspecified {
+        return Err(StartError::Init(result.detail));
+    }
+    Ok(())
 }
 
 /// Returns the initial settings of a new cluster.

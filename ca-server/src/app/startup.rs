@@ -17,7 +17,7 @@ use mintmark_signer::Vault;
 use mintmark_state::{FORMAT_NEWEST, State};
 use tokio::time::Instant;
 
-use super::create_cluster::{FIRST_SERVER_ID, FirstServer, NewCluster};
+use super::create_cluster::{FIRST_SERVER_ID, FirstServer, NewCluster, finish_creation};
 use super::error::StartError;
 use super::identity_files::{ClusterMembership, IdentityFiles, PeerKey};
 use super::jobs::OwnServerRecord;
@@ -229,6 +229,7 @@ impl ServerStartup {
                 |_| StartError::Init("initialization of the Raft log has stalled".to_owned());
             consensus.read_index().await.map_err(interrupted)?;
             if let Some((key, own)) = consensus.read(founded) {
+                Box::pin(finish_creation(consensus)).await?;
                 return self.founded(cluster_id, &key, &own);
             }
         } else {

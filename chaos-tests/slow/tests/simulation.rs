@@ -50,6 +50,13 @@ fn every_property_holds_after_a_power_cut_during_an_operation() {
 }
 
 #[test]
+fn a_power_cut_while_the_cluster_is_created_leaves_it_complete() {
+    for effect in (3..160).step_by(8) {
+        simulate(&["--power-cut", &format!("server-1:{effect}")]);
+    }
+}
+
+#[test]
 fn a_run_with_failing_key_services_holds_every_property() {
     // The run lasts until an intermediate expires, so take a small one whose last outage has short retry delays.
     let is_quick = |plan: &SimulationPlan| {
