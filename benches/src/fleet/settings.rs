@@ -130,7 +130,7 @@ pub struct Settings {
     /// Enrol with join tokens that all have the same node name, instead of node certificates
     #[arg(long)]
     pub shared_name: bool,
-    /// Period over which the nodes of day start [default: one mean renewal period, or 180 for SPIRE]
+    /// Period over which the nodes of day start [default: 300, or 180 for SPIRE]
     #[arg(long)]
     pub ramp_seconds: Option<u64>,
     /// Consecutive measurements of day

@@ -1,6 +1,6 @@
 //! The cost of a fleet in its steady state, at default lifetimes. `benches/README.md` states the mix.
 //!
-//! Only the set-up can fail. A run is long, so failures after the first node has started are counted instead.
+//! Only the set-up and its TTL changes can fail. A run is long, so the failures of nodes and pods are counted instead.
 
 mod mix;
 mod node;
@@ -11,9 +11,10 @@ pub mod workload;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures_util::future::join_all;
 use mintmark_identity::clock::{Clock as _, SystemClock};
+use mintmark_proto::mintmark::cluster::v1::ChangeSettingsRequest;
 use tokio::time::{Instant, sleep_until};
 
 use self::mix::Mix;
@@ -49,16 +50,32 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
         std::future::pending::<()>().await;
     };
     let measuring = Box::pin(async {
+        spread_renewals(&deployment, origin).await?;
         wait_until_steady(&deployment, origin + mix.ramp + mix.warm_up).await;
         let row = Row::new(Scenario::Day).timestamped();
         let row = row.with("ramp_seconds", mix.ramp.as_secs_f64());
         let row = row.latencies("pod_start", &deployment.pod_starts.take());
         report.add(readings::add_failures(row, &deployment));
         measure(&deployment, settings, report).await;
+        Ok(())
     });
     tokio::select! {
-        () = running => {}
-        () = measuring => {}
+        () = running => Ok(()),
+        outcome = measuring => outcome,
+    }
+}
+
+async fn spread_renewals(deployment: &Deployment, origin: Instant) -> Result<()> {
+    for (start, ttl) in deployment.mix.ttl_steps() {
+        sleep_until(origin + start).await;
+        let request = ChangeSettingsRequest {
+            x509_svid_ttl_seconds: Some(ttl.as_secs()),
+            agent_svid_ttl_seconds: Some(ttl.as_secs()),
+            ..ChangeSettingsRequest::default()
+        };
+        let mut client = deployment.cluster.admin().cluster();
+        let changed = client.change_settings(request).await;
+        changed.context("cannot change the TTL of first SVIDs")?;
     }
     Ok(())
 }

@@ -18,8 +18,12 @@ pub const JWT_PERIOD: Duration = Duration::from_secs(DEFAULT_JWT_SVID_TTL.as_sec
 const SPIRE_RAMP: Duration = Duration::from_secs(180);
 /// Its emulated agents start in their steady state, apart from their first SVIDs.
 const SPIRE_WARM_UP: Duration = Duration::from_secs(60);
-/// The last pod starts 144 s after the ramp, and renewals need half their window (144 s) to reach their full rate.
-const WARM_UP: Duration = Duration::from_secs(290);
+/// Two slow cores can start 1,000 nodes in this time. A node that falls behind gets a later TTL and renews too late.
+const RAMP: Duration = Duration::from_secs(300);
+/// By then, the last agent has checked its first SVID in the audit log, and late pods renew at their full rate.
+const WARM_UP: Duration = Duration::from_secs(185);
+/// Each step updates all connected agents. With fewer, the renewals' jitter would not fill the gaps between the steps.
+const TTL_STEPS: u32 = 33;
 /// Mintmark's agent divides a renewal period into this many slots, and sends one request for the SVIDs in a slot.
 const RENEWAL_SLOTS: u32 = 22;
 /// A Mintmark node's renewal requests per period if its pods live for a day. A replacement pod renews separately about
@@ -50,7 +54,7 @@ impl Mix {
             (x509.mean_period, jwt.mean_period, SPIRE_RAMP, SPIRE_WARM_UP)
         } else {
             let period = DEFAULT_X509_SVID_TTL.mul_f64(RENEWAL_FRACTION);
-            (period, JWT_PERIOD, period, WARM_UP)
+            (period, JWT_PERIOD, RAMP, WARM_UP)
         };
         let ramp = settings.ramp_seconds.map_or(ramp, Duration::from_secs);
         let chosen_warm_up = settings.warm_up_seconds.map(Duration::from_secs);
@@ -59,7 +63,7 @@ impl Mix {
             nodes: settings.agents[0],
             measured_nodes: settings.measured_agents.min(settings.agents[0]),
             ramp,
-            warm_up: chosen_warm_up.unwrap_or(warm_up.min(ramp)),
+            warm_up: chosen_warm_up.unwrap_or(warm_up),
             pod_lifetime: Duration::from_secs(settings.pod_lifetime_seconds),
             x509_period,
             jwt_period,
@@ -73,6 +77,20 @@ impl Mix {
 
     pub fn node_start(&self, node: usize) -> Duration {
         self.ramp.mul_f64(node as f64 / self.nodes as f64)
+    }
+
+    /// The default X.509-SVID TTL from each point in the ramp. The last one is the product's default.
+    ///
+    /// Earlier nodes get shorter first SVIDs, so that first renewals are spread evenly over the period that follows the
+    /// ramp. Otherwise, the ramp itself would have to last a whole period.
+    pub fn ttl_steps(&self) -> impl Iterator<Item = (Duration, Duration)> {
+        let steps = (0..=TTL_STEPS).filter(|_| !self.is_spire);
+        steps.map(|step| {
+            let start = self.ramp * step / TTL_STEPS;
+            let rest_of_ramp = self.ramp * (TTL_STEPS - step) / TTL_STEPS;
+            let ttl = DEFAULT_X509_SVID_TTL * step / TTL_STEPS;
+            (start, ttl + rest_of_ramp.div_f64(RENEWAL_FRACTION))
+        })
     }
 
     /// When a pod starts, if that is later than its node.
@@ -104,13 +122,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn measured_nodes_and_pod_replacements_are_evenly_spread() {
+    fn measured_nodes_renewals_and_pod_replacements_are_evenly_spread() {
         let period = Duration::from_secs(1_584);
         let mix = Mix {
             is_spire: false,
             nodes: 1_000,
             measured_nodes: 3,
-            ramp: period,
+            ramp: Duration::from_secs(110),
             warm_up: WARM_UP,
             pod_lifetime: Duration::from_secs(86_400),
             x509_period: period,
@@ -120,8 +138,14 @@ mod tests {
         assert_eq!(measured, [0, 334, 667]);
         let late = Vec::from_iter((0..20_000).filter_map(|pod| mix.late_start(pod)));
         assert_eq!(late.len(), 1_334);
-        assert_eq!(late[..2], [144, 72].map(Duration::from_secs));
-        assert!(late.iter().all(|start| *start < period + WARM_UP / 2));
+        assert_eq!(late[..2], [10, 5].map(Duration::from_secs));
+        assert!(late.iter().all(|start| start.as_secs() < 120));
+        let last_step = mix.ttl_steps().last();
+        assert_eq!(last_step, Some((mix.ramp, DEFAULT_X509_SVID_TTL)));
+        for (step, (start, ttl)) in mix.ttl_steps().enumerate() {
+            let renewal = start + ttl.mul_f64(RENEWAL_FRACTION);
+            assert_eq!(renewal.as_secs_f64().round() as usize, 110 + 48 * step);
+        }
         for window in 15..20 {
             let pods =
                 (0..20_000).filter(|pod| mix.first_replacement(*pod).as_secs() / 120 == window);
