@@ -237,17 +237,21 @@ impl Drop for DevCluster {
 /// Sends a signal (`KILL`, `TERM`, `INT`, `HUP`) to a process. One that is killed takes a moment to die, in which it
 /// still takes connections; that moment is waited for.
 pub fn send_signal(pid: u32, name: &str) {
-    if name == "KILL" {
-        // Starting a program takes long enough to miss the moment.
-        let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
+    let Ok(signal) = format!("SIG{name}").parse::<Signal>() else {
+        // `nix` does not support real-time signals, which callers pass by number.
+        Command::new("kill")
+            .arg(format!("-{name}"))
+            .arg(pid.to_string())
+            .status()
+            .expect("cannot run kill: install the procps package");
+        return;
+    };
+    // The process may have exited already.
+    let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+    if signal == Signal::SIGKILL {
         wait::wait_until("the process is dead", Duration::from_secs(10), || {
             is_dead(pid).then_some(())
         });
-    } else {
-        let _ = Command::new("kill")
-            .arg(format!("-{name}"))
-            .arg(pid.to_string())
-            .status();
     }
 }
 

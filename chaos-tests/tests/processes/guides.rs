@@ -196,11 +196,17 @@ fn read_document(address: SocketAddr, folder: &Path, path: &str) -> Option<Value
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .expect("openssl is installed");
+        .expect("cannot run timeout: install the coreutils package");
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     // The server may not listen yet.
     let _ = client.stdin.as_mut().unwrap().write_all(request.as_bytes());
     let output = client.wait_with_output().unwrap();
+    // `timeout` exits with 127 if it cannot find the command.
+    assert_ne!(
+        output.status.code(),
+        Some(127),
+        "cannot run openssl: install the openssl package"
+    );
     let answer = String::from_utf8(output.stdout).ok()?;
     serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()
 }

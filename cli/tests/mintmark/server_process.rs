@@ -14,6 +14,8 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tempfile::TempDir;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -76,15 +78,8 @@ impl Running {
         }
     }
 
-    fn signal(&self, name: &str) {
-        let pid = self.child.id().to_string();
-        assert!(
-            Command::new("kill")
-                .args(["-s", name, &pid])
-                .status()
-                .unwrap()
-                .success()
-        );
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.child.id().cast_signed()), signal).unwrap();
     }
 
     fn end(mut self) -> i32 {
@@ -143,12 +138,12 @@ fn a_server_runs_is_probed_reloads_and_drains_on_sigterm() {
     }
     assert_eq!(get(&http, "/live").0, 200);
 
-    server.signal("HUP");
+    server.signal(Signal::SIGHUP);
     server.until("the log filter was updated");
     std::fs::write(&path, "trust_domain = 7").unwrap();
-    server.signal("HUP");
+    server.signal(Signal::SIGHUP);
     server.until("keeping the previous configuration");
-    server.signal("TERM");
+    server.signal(Signal::SIGTERM);
     server.until("shutting down");
     assert_eq!(server.end(), 0);
     assert!(
@@ -172,24 +167,24 @@ fn a_server_logs_by_the_filter_that_the_file_has_at_the_last_hang_up() {
             .unwrap()
     };
     stranger();
-    server.signal("HUP");
+    server.signal(Signal::SIGHUP);
     server.until("the log filter was updated");
     assert_eq!(server.debug_lines, 0);
 
     let level = "format = \"json\"\nlevel = \"info,mintmark_runtime=debug\"";
     std::fs::write(&path, quiet.replace("format = \"json\"", level)).unwrap();
-    server.signal("HUP");
+    server.signal(Signal::SIGHUP);
     server.until("the log filter was updated");
     stranger();
     let told = server.until("connection failed before the first request");
     assert!(told.contains("\"DEBUG\""), "{told}");
 
     std::fs::write(&path, &quiet).unwrap();
-    server.signal("HUP");
+    server.signal(Signal::SIGHUP);
     server.until("the log filter was updated");
     let before = server.debug_lines;
     stranger();
-    server.signal("TERM");
+    server.signal(Signal::SIGTERM);
     server.until("shutting down");
     assert_eq!(server.debug_lines, before);
     assert_eq!(server.end(), 0);
@@ -209,7 +204,7 @@ fn a_request_under_way_is_answered_after_sigterm_and_no_other_is_taken() {
     for _ in 0..10 {
         assert_eq!(get(&http, "/live").0, 200);
     }
-    server.signal("TERM");
+    server.signal(Signal::SIGTERM);
     let deadline = Instant::now() + PATIENCE;
     while TcpStream::connect(&http).is_ok() {
         assert!(Instant::now() < deadline, "connections are still taken");

@@ -20,6 +20,8 @@ use mintmark_tlog::note::{NoteSigner, SignedNote};
 use mintmark_tlog::proof::ReadError;
 use mintmark_tlog::witness::AddCheckpoint;
 use mintmark_tlog::{Checkpoint, Frontier, Hash, HashReader, consistency_proof, leaf_hash};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 /// A log that grows leaf by leaf.
 struct Log {
@@ -124,10 +126,8 @@ impl Witness {
         Some((status, kind.to_owned(), body.to_owned()))
     }
 
-    fn signal(&self, name: &str) {
-        let id = self.child.id().to_string();
-        let sent = Command::new("kill").args(["-s", name, &id]).status();
-        assert!(sent.unwrap().success());
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.child.id().cast_signed()), signal).unwrap();
     }
 }
 
@@ -148,14 +148,14 @@ fn a_witness_that_is_killed_at_any_moment_never_goes_back() {
         let witness = Witness::start(folder.path(), &log);
         let (report_cosignature, first_cosignature) = std::sync::mpsc::channel();
         let killer = {
-            let id = witness.child.id().to_string();
+            let pid = Pid::from_raw(witness.child.id().cast_signed());
             std::thread::spawn(move || {
                 // On a busy machine, even the longest delay may end before the first response.
                 if round % 2 == 1 {
                     let _ = first_cosignature.recv();
                 }
                 std::thread::sleep(std::time::Duration::from_millis(20 + round * 17));
-                Command::new("kill").args(["-s", "KILL", &id]).status()
+                kill(pid, Signal::SIGKILL)
             })
         };
         let mut old = cosigned;
@@ -183,7 +183,7 @@ fn a_witness_that_is_killed_at_any_moment_never_goes_back() {
             }
         }
         drop(report_cosignature);
-        assert!(killer.join().unwrap().unwrap().success());
+        killer.join().unwrap().unwrap();
     }
     assert!(cosigned > 0, "nothing was cosigned before a kill");
 }
@@ -201,7 +201,7 @@ fn a_second_process_is_refused_and_a_stop_is_clean() {
     assert_eq!(witness.ask(&log.request(0)).unwrap().0, 200);
     let long = "x".repeat(100_000);
     assert_eq!(witness.ask(&long).unwrap().0, 413);
-    witness.signal("TERM");
+    witness.signal(Signal::SIGTERM);
     assert_eq!(witness.child.wait().unwrap().code(), Some(0));
     let again = Witness::start(folder.path(), &log);
     assert_eq!(again.key, witness.key);

@@ -263,7 +263,7 @@ fn connecting_child(path: &Path) -> std::process::Child {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .unwrap()
+        .expect("cannot run python3: install the python3 package")
 }
 
 async fn accept(listener: &mut UnixListener) -> (BoxStream, UnixPeer) {
