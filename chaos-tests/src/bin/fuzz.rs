@@ -8,9 +8,9 @@
 //! With `--power-cuts` it runs one script instead of seeds, and in each run the power of a machine goes at another of
 //! its effects.
 //!
-//! Each seed runs in a process of its own, so that one that aborts takes nothing along. Ends with 1
-//! when a seed broke a property, or when in a hundred seeds or more a fault never became active or it never
-//! came to a situation that was to be tried.
+//! Each seed runs in a process of its own, so that one that aborts takes nothing along. Exits with 1
+//! if a seed violates a property, if undecided runs outnumber the passed ones, or if a hundred seeds or more
+//! never activate some fault or never reach some required situation.
 
 #![allow(
     clippy::print_stdout,
@@ -587,10 +587,19 @@ fn conclude(tally: &Tally, took: Duration, arguments: &Arguments) -> ExitCode {
     if !tally.bad.is_empty() {
         println!("bad: {}", tally.bad.join(", "));
     }
+    let is_inconclusive = tally.undecided.len() as u64 > tally.good;
+    if is_inconclusive {
+        println!(
+            "failed: more runs are undecided ({}) than passed ({})",
+            tally.undecided.len(),
+            tally.good
+        );
+    }
     // The line that test runners end with.
     println!("{} passed, {} failed", tally.good, tally.bad.len());
     ExitCode::from(u8::from(
         !tally.bad.is_empty()
+            || is_inconclusive
             || (demanded && !untried.is_empty())
             || (arguments.all_pairs && lacks_pairs),
     ))
