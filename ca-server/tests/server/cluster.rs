@@ -327,14 +327,14 @@ async fn a_server_without_a_quorum_answers_no_poll_from_what_it_last_knew() {
     first.shutdown(Duration::ZERO).await;
 }
 
-/// Waits until health is told so.
-async fn told(
+/// Waits until the health stream reports `status`.
+async fn wait_for_health(
     health: &mut (impl tokio_stream::Stream<Item = ServingStatus> + Unpin),
     status: ServingStatus,
 ) {
     let waiting = async { while health.next().await.expect("the stream is kept") != status {} };
     let waited = tokio::time::timeout(PATIENCE, waiting).await;
-    assert!(waited.is_ok(), "{status:?} is not told");
+    assert!(waited.is_ok(), "{status:?} was not reported");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -345,10 +345,10 @@ async fn a_server_without_a_quorum_is_not_ready_until_one_answers_again() {
     let (mut second_home, second) = join(&first, "second").await;
     voters(&first, 2).await;
     let mut health = health_changes(admin(&first)).await;
-    told(&mut health, Serving).await;
+    wait_for_health(&mut health, Serving).await;
 
     stop(second).await;
-    told(&mut health, NotServing).await;
+    wait_for_health(&mut health, NotServing).await;
     eventually("it is not ready, and says for what", || async {
         let ready = get(&first, "/ready").await;
         ready.starts_with("HTTP/1.1 503") && ready.contains("\"quorum\"")
@@ -357,7 +357,7 @@ async fn a_server_without_a_quorum_is_not_ready_until_one_answers_again() {
     assert!(get(&first, "/live").await.starts_with("HTTP/1.1 200"));
 
     let second = second_home.ready().await;
-    told(&mut health, Serving).await;
+    wait_for_health(&mut health, Serving).await;
     eventually("it is ready again", || async {
         get(&first, "/ready").await.starts_with("HTTP/1.1 200")
     })

@@ -59,7 +59,7 @@ impl Invariant for AuthorityCallsAreLinearizable {
                     "authority.revoke" => AuthorityOp::Revoke(numbers.of(&leaf.subject)),
                     _ => continue,
                 };
-                calls.push(told(op, order, None));
+                calls.push(observed_call(op, order, None));
             }
         }
         check_each_key_linearizable(
@@ -91,7 +91,7 @@ fn call<'a>(
     if let Some(op) = op {
         let answered = order.answered.as_ref();
         let answered = answered.and_then(|(at, answer)| Some((*at, withdrawn(answer)?)));
-        return Some(told(op, order, answered));
+        return Some(observed_call(op, order, answered));
     }
     // Other calls without a response carry no information, because servers also prepare authorities
     // automatically.
@@ -110,10 +110,10 @@ fn call<'a>(
         ),
         _ => return None,
     };
-    Some(told(op, order, Some((*at, outcome))))
+    Some(observed_call(op, order, Some((*at, outcome))))
 }
 
-fn told(
+fn observed_call(
     op: AuthorityOp,
     order: &OrderRecord,
     answered: Option<(Duration, AuthorityOutcome)>,

@@ -70,8 +70,8 @@ impl Scene {
         logs.insert(server.to_owned(), leaves.collect());
     }
 
-    /// An operator asked, a second after the one before, and was told half a second later.
-    fn told(&self, order: OperatorOrder, answer: OperatorAnswer) {
+    /// Records an operator call that starts a second after the previous one and takes half a second.
+    fn record_call(&self, order: OperatorOrder, answer: OperatorAnswer) {
         let asked = &mut self.0.lock().oracle.record_order;
         let invoked = seconds(asked.len() as u64);
         asked.push(OrderRecord {
@@ -232,7 +232,7 @@ fn another_log_and_another_root_are_noticed() {
 fn a_change_without_a_leaf_is_noticed() {
     let scene = Scene::new();
     let agent = AGENT_ID.to_owned();
-    scene.told(OperatorOrder::Ban { agent }, OperatorAnswer::Done);
+    scene.record_call(OperatorOrder::Ban { agent }, OperatorAnswer::Done);
     let property = &mut super::changes_are_in_the_log::ChangesAreInTheLog;
     scene.logged(SERVER, [accepted("agent.ban", AGENT_ID)]);
     scene.end(property).unwrap();
@@ -268,7 +268,7 @@ fn an_svid_that_lives_longer_than_its_entry_says_is_noticed() {
         ttl_seconds: 10,
     };
     let key = "e".to_owned();
-    scene.told(
+    scene.record_call(
         OperatorOrder::ReadEntry { key },
         OperatorAnswer::Entry(entry),
     );
@@ -323,7 +323,7 @@ fn a_token_that_lets_in_two_keys_is_noticed() {
     ] {
         let scene = Scene::new();
         let racers = [1, 2].map(|n| format!("{RACER_PREFIX}{n}"));
-        scene.told(
+        scene.record_call(
             OperatorOrder::RacersToken(racers.to_vec()),
             OperatorAnswer::Done,
         );
@@ -350,15 +350,15 @@ fn an_agent_that_is_not_banned_any_more_is_noticed() {
         let agent = AGENT_ID.to_owned();
         let known = (AGENT.to_owned(), agent.clone());
         scene.0.lock().agent_ids.extend([known]);
-        scene.told(
+        scene.record_call(
             OperatorOrder::AgentToken(AGENT.to_owned()),
             OperatorAnswer::Done,
         );
         let ban = OperatorOrder::Ban {
             agent: agent.clone(),
         };
-        scene.told(ban, OperatorAnswer::Done);
-        scene.told(
+        scene.record_call(ban, OperatorAnswer::Done);
+        scene.record_call(
             OperatorOrder::ReadAgent { agent },
             OperatorAnswer::Agent { banned },
         );
@@ -374,7 +374,7 @@ fn an_authority_that_goes_back_is_noticed() {
         let scene = Scene::new();
         for state in states {
             let all = vec![authority(state, seconds(60))];
-            scene.told(
+            scene.record_call(
                 OperatorOrder::ReadAuthorities,
                 OperatorAnswer::Authorities(all),
             );
@@ -427,11 +427,11 @@ fn a_suspended_operator_who_is_answered_or_reads_on_is_noticed() {
         let scene = Scene::new();
         let who = SERVER.to_owned();
         let suspend = OperatorOrder::Rule(RoleChange::Suspend { who });
-        scene.told(suspend, OperatorAnswer::Done);
+        scene.record_call(suspend, OperatorAnswer::Done);
         for _ in 1..answer_after {
-            scene.told(list(), OperatorAnswer::Refused(String::new()));
+            scene.record_call(list(), OperatorAnswer::Refused(String::new()));
         }
-        scene.told(list(), OperatorAnswer::Listed(Vec::new()));
+        scene.record_call(list(), OperatorAnswer::Listed(Vec::new()));
         let key = ("ab".to_owned(), "secret".to_owned());
         let heard = heard.into_iter().collect();
         {

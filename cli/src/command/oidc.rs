@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_will_be_refused_hears_it_before() {
+    fn warns_about_parameters_that_the_relying_party_would_reject() {
         let long = format!("spiffe://example.org/{}", "a".repeat(120));
         let facts = OidcTrustParams {
             issuer: "https://id.example.org:8444",

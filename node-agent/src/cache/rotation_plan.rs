@@ -380,7 +380,7 @@ fn next_request(
 }
 
 /// Treats a timestamp in the future, recorded while the clock was ahead, as already due.
-fn heard(inputs: &RotationPlanInputs<'_>, at: Timestamp) -> Timestamp {
+fn epoch_if_future(inputs: &RotationPlanInputs<'_>, at: Timestamp) -> Timestamp {
     match at.since(inputs.now) {
         ahead if ahead > TAINT_RENEWAL_WINDOW => Timestamp::UNIX_EPOCH,
         _ => at,
@@ -390,7 +390,7 @@ fn heard(inputs: &RotationPlanInputs<'_>, at: Timestamp) -> Timestamp {
 /// Returns when to replace an SVID that was signed by a tainted authority.
 fn replaced_at(inputs: &RotationPlanInputs<'_>, svid: &CachedSvid) -> Option<Timestamp> {
     let since = *inputs.state.tainted_authorities.get(&svid.authority_id)?;
-    if heard(inputs, since) != since {
+    if epoch_if_future(inputs, since) != since {
         return Some(Timestamp::UNIX_EPOCH);
     }
     inputs.state.taint_replacement_time(&svid.authority_id)
@@ -403,7 +403,10 @@ fn next_renewal(
     svid: &CachedSvid,
 ) -> (Timestamp, RenewReason) {
     if svid.issued_for != CertificateInputs::from_entry(&entry.entry) {
-        return (heard(inputs, entry.received_at), RenewReason::EntryChanged);
+        return (
+            epoch_if_future(inputs, entry.received_at),
+            RenewReason::EntryChanged,
+        );
     }
     // No SVID outlives its entry, so renewing the last one would only reload the workload at ever shorter intervals.
     let entry_expiry = entry.entry.expires_at;

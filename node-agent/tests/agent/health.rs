@@ -25,8 +25,8 @@ pub async fn probe(agent: &RunningAgent, path: &str) -> String {
     text
 }
 
-/// Waits until a status is told.
-pub async fn told(health: &mut Streaming<HealthCheckResponse>, status: ServingStatus) {
+/// Waits until the health stream reports `status`.
+pub async fn wait_for_health(health: &mut Streaming<HealthCheckResponse>, status: ServingStatus) {
     let waiting = async { while health.message().await.unwrap().unwrap().status() != status {} };
     within(waiting).await;
 }
@@ -64,20 +64,20 @@ impl Patient {
     }
 
     async fn assert_healthy(&mut self) {
-        self.tells(ServingStatus::Serving, &[]).await;
+        self.assert_reports(ServingStatus::Serving, &[]).await;
     }
 
     async fn suffers_from(&mut self, causes: &[&str]) {
-        self.tells(ServingStatus::NotServing, causes).await;
+        self.assert_reports(ServingStatus::NotServing, causes).await;
     }
 
-    async fn tells(&mut self, status: ServingStatus, causes: &[&str]) {
+    async fn assert_reports(&mut self, status: ServingStatus, causes: &[&str]) {
         for socket in &mut self.sockets {
-            told(socket, status).await;
+            wait_for_health(socket, status).await;
         }
         let code = if causes.is_empty() { "200" } else { "503" };
         let pending = serde_json::json!(causes).to_string();
-        let is_told = async {
+        let probe_matches = async {
             loop {
                 let ready = probe(&self.agent, "/ready").await;
                 if ready.starts_with(&format!("HTTP/1.1 {code}")) && ready.contains(&pending) {
@@ -86,7 +86,7 @@ impl Patient {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        within(is_told).await;
+        within(probe_matches).await;
     }
 }
 

@@ -21,7 +21,7 @@ use tonic_reflection::pb::{v1, v1alpha};
 use crate::{
     child,
     harness::{Bed, entry, entry_for, ids, my_uid, next, tick, wait_state, wait_world, within},
-    health::told,
+    health::wait_for_health,
 };
 
 /// Calls each of the seven methods with these header values and returns the codes.
@@ -347,7 +347,7 @@ async fn health_answers_without_the_header() {
         service: "SpiffeWorkloadAPI".to_owned(),
     };
     let answer = within(client.watch(request)).await.unwrap();
-    told(&mut answer.into_inner(), ServingStatus::Serving).await;
+    wait_for_health(&mut answer.into_inner(), ServingStatus::Serving).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -91,7 +91,7 @@ fn check(
 }
 
 #[test]
-fn a_statement_by_the_pinned_key_is_believed_and_without_a_pin_the_key_is_learned() {
+fn a_valid_statement_verifies_with_or_without_a_pin_and_returns_the_pin() {
     let server = Server::new();
     let response = server.sign(&server.statement());
     for pin in [Some(server.pin()), None] {

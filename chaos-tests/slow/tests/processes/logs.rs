@@ -176,8 +176,8 @@ fn words_of(failure: &str) -> &'static [&'static str] {
 }
 
 /// Waits until a daemon logs the failure.
-fn told(cluster: &DaemonCluster, daemon: &str, failure: &str) {
-    wait::wait_until(&format!("{daemon} tells of {failure}"), PATIENCE, || {
+fn wait_until_logged(cluster: &DaemonCluster, daemon: &str, failure: &str) {
+    wait::wait_until(&format!("{daemon} logs {failure}"), PATIENCE, || {
         let log = cluster.log_of(daemon);
         (!lines(&log, words_of(failure)).is_empty()).then_some(())
     });
@@ -241,13 +241,13 @@ fn agents_fail(cluster: &mut DaemonCluster) {
     wait::wait_until("nobody has an identity", PATIENCE, || {
         cluster.run_json(&["x509", "fetch"]).is_none().then_some(())
     });
-    told(cluster, "agent", "no matching entry");
+    wait_until_logged(cluster, "agent", "no matching entry");
     for agent in cluster.agents() {
         cluster.run_json_until_success(None, &["agent", "ban", &agent]);
     }
-    told(cluster, "agent", "banned agent");
-    told(cluster, "agent-2", "wrong join token");
-    told(cluster, "agent-3", "expired bundle");
+    wait_until_logged(cluster, "agent", "banned agent");
+    wait_until_logged(cluster, "agent-2", "wrong join token");
+    wait_until_logged(cluster, "agent-3", "expired bundle");
 }
 
 /// Returns a daemon's log so far, and truncates it.
@@ -281,12 +281,12 @@ fn log_of_a_full_disk() -> String {
         let token = cluster.run_json(&["token", "generate"]);
         token.is_none().then_some(())
     });
-    told(&cluster, "server-1", "disk full");
+    wait_until_logged(&cluster, "server-1", "disk full");
     taken + &cluster.log_of("server-1")
 }
 
 #[test]
-fn ten_failures_are_told_in_one_line_each_with_the_next_command_and_without_secrets() {
+fn ten_failures_are_logged_in_one_line_each_with_the_next_command_and_without_secrets() {
     let arguments = ["--servers", "3", "--ca-ttl", "2h", "--x509-ttl", "10m"];
     let mut cluster = DaemonCluster::create(binary::mintmark_binary(), &arguments);
     in_json(&cluster, 3);
@@ -305,14 +305,14 @@ fn ten_failures_are_told_in_one_line_each_with_the_next_command_and_without_secr
     cluster.kill("server-2");
     std::fs::write(cluster.directory().join("keys/server-2/kek"), WRONG_KEY).unwrap();
     cluster.start("server-2");
-    told(&cluster, "server-2", "wrong key-encryption key");
-    told(&cluster, "server-1", "peer that cannot be reached");
+    wait_until_logged(&cluster, "server-2", "wrong key-encryption key");
+    wait_until_logged(&cluster, "server-1", "peer that cannot be reached");
     wait::wait_until("the wrong server tries to rotate", PATIENCE, || {
         let words = words_of("authority that could not rotate");
         (!lines(&wrong.lines.text(), words).is_empty()).then_some(())
     });
     let wrong = wrong.stop();
-    told(&cluster, "server-1", "no quorum");
+    wait_until_logged(&cluster, "server-1", "no quorum");
     let alone = log_of_a_full_disk();
 
     let log = |daemon: &str| match daemon {
@@ -337,8 +337,8 @@ fn ten_failures_are_told_in_one_line_each_with_the_next_command_and_without_secr
         let is_heard = daemon != "server-3" && log.contains("\"target\":\"openraft");
         assert!(!is_heard, "{daemon}:\n{log}");
         for secret in &secrets {
-            let is_told = log.contains(secret) || early.contains(secret);
-            assert!(!is_told, "{daemon} logs a secret:\n{log}");
+            let is_logged = log.contains(secret) || early.contains(secret);
+            assert!(!is_logged, "{daemon} logs a secret:\n{log}");
         }
     }
 }

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_asked_hears_that_somebody_else_has_to_approve() {
+    fn a_denied_self_approval_suggests_another_operator() {
         let request = ActionRequest {
             id: "07".repeat(16),
             ..ActionRequest::default()

@@ -135,7 +135,7 @@ fn without_an_upstream_the_authority_stands_in_the_bundle_itself() {
 }
 
 #[test]
-fn a_server_with_a_certificate_of_another_authority_is_a_stranger() {
+fn a_server_certificate_from_another_ca_fails_with_unknown_issuer() {
     let world = World::new();
     let (ours, theirs) = (world.svid(&world.ours), world.svid(&world.theirs));
     let trust = Arc::new(world.trust(&ours[1]));
@@ -147,8 +147,8 @@ fn a_server_with_a_certificate_of_another_authority_is_a_stranger() {
     let server = |[leaf, above]: &[Vec<u8>; 2]| any_server(&chain(&[leaf, above]), &world.leaf_key);
     handshake(client.clone(), server(&ours)).unwrap();
     let refused = handshake(client, server(&theirs)).err();
-    let stranger = Error::InvalidCertificate(CertificateError::UnknownIssuer);
-    assert_eq!(refused, Some(stranger));
+    let unknown_issuer = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+    assert_eq!(refused, Some(unknown_issuer));
 }
 
 #[derive(Debug)]
