@@ -96,11 +96,11 @@ fn with_whole_paragraphs(help: &str) -> String {
     let mut text = String::new();
     let mut last = "";
     for line in help.lines() {
-        text.push_str(match is_prose(last) && is_prose(line) {
-            true => " ",
-            false if text.is_empty() => "",
-            false => "\n",
-        });
+        if is_prose(last) && is_prose(line) {
+            text.push(' ');
+        } else if !text.is_empty() {
+            text.push('\n');
+        }
         text.push_str(line);
         last = line;
     }

@@ -270,10 +270,12 @@ impl WorkloadIdentity {
     #[must_use]
     pub fn key_type_conflict(&self, all: &[Self]) -> Option<String> {
         let is_ml_dsa = |one: &Self| one.entry.entry.key_type.is_post_quantum();
-        let effect = match self.serves_x509() {
-            false => "requires post-quantum, so this X.509-SVID is withheld",
-            true if is_ml_dsa(self) || !all.iter().any(is_ml_dsa) => return None,
-            true => "has ml-dsa-65, so a client without ML-DSA support rejects both X.509-SVIDs",
+        let effect = if !self.serves_x509() {
+            "requires post-quantum, so this X.509-SVID is withheld"
+        } else if is_ml_dsa(self) || !all.iter().any(is_ml_dsa) {
+            return None;
+        } else {
+            "has ml-dsa-65, so a client without ML-DSA support rejects both X.509-SVIDs"
         };
         let RegistrationEntry { id, key_type, .. } = self.entry.entry.as_ref();
         Some(format!(

@@ -41,34 +41,36 @@ fn fetch_finding(status: &Domain, now: Timestamp) -> Option<Finding> {
     let since = Timestamp::from_unix_millis(status.failing_since_ms);
     let what = format!("fetching the bundle of {domain} has been failing since {since}: {problem}");
     let is_permanent = is_trust_problem(problem);
-    let (severity, why) = match status.has_bundle {
-        false => (
+    let (severity, why) = if !status.has_bundle {
+        (
             Severity::Warning,
             "workloads cannot verify any of its SVIDs yet",
-        ),
-        true if !is_permanent && now.since(since) < OUTAGE_MAX => {
-            (Severity::Info, "workloads keep the last bundle")
-        }
-        true => (
+        )
+    } else if !is_permanent && now.since(since) < OUTAGE_MAX {
+        (Severity::Info, "workloads keep the last bundle")
+    } else {
+        (
             Severity::Warning,
             "workloads keep the last bundle: they reject its newer authorities, and still trust revoked ones",
-        ),
+        )
     };
     let uses_web_pki = status
         .endpoint
         .as_ref()
         .is_some_and(|one| one.spiffe_id.is_empty());
-    let fix = match is_permanent {
-        false => format!("mintmark federation refresh {domain}"),
-        true if uses_web_pki => format!(
+    let fix = if !is_permanent {
+        format!("mintmark federation refresh {domain}")
+    } else if uses_web_pki {
+        format!(
             "ask its operators what changed. If their endpoint uses a private CA, add it to `federation.ca`. If \
              they rebuilt their cluster, run `mintmark federation create {domain} --bundle FILE` with their new \
              bundle"
-        ),
-        true => format!(
+        )
+    } else {
+        format!(
             "get a new invitation from its operators over an authenticated channel, and run `mintmark federation create \
              {domain} --invitation FILE`. If they run SPIRE, pass their current bundle with `--bundle FILE` instead"
-        ),
+        )
     };
     let finding = Finding::new("federation", severity, what);
     Some(finding.with_reason(why).fix(fix))

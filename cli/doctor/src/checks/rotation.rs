@@ -188,15 +188,17 @@ fn stalled_rotation(status: &Status, names: &PartyNames) -> Option<Finding> {
         return None;
     } else {
         let part = rotation.parts.iter().find(|part| part.stalled)?;
-        let fix = match is_blocked_by_servers(part) {
-            _ if is_missing_most_agents(part) => format!(
+        let fix = if is_missing_most_agents(part) {
+            format!(
                 "{RECONNECT_AGENTS}. If no workloads run on the missing nodes, skip them: `{command} --deadline 10s`. \
                  A longer deadline gives them more time"
-            ),
-            true => UNBLOCK_SERVERS.to_owned(),
-            false => format!(
+            )
+        } else if is_blocked_by_servers(part) {
+            UNBLOCK_SERVERS.to_owned()
+        } else {
+            format!(
                 "start them, or wait for the deadline. If no workloads run on them, skip them now: `{command} --deadline 10s`"
-            ),
+            )
         };
         (
             format!(

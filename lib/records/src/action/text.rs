@@ -478,9 +478,10 @@ pub(super) fn import_authority(body: &ImportAuthority) -> Vec<String> {
 
 pub(super) fn replace_authorities(body: &ReplaceAuthorities) -> Vec<String> {
     let what = kinds(body.kinds());
-    let mut lines = vec![match body.keep_old {
-        false => format!("replace {what} with everything that they signed"),
-        true => format!("replace {what}, and let what they signed expire"),
+    let mut lines = vec![if body.keep_old {
+        format!("replace {what}, and let what they signed expire")
+    } else {
+        format!("replace {what} with everything that they signed")
     }];
     if let seconds @ 1.. = body.deadline_seconds {
         lines.push(format!(
@@ -501,12 +502,12 @@ pub(super) fn control_replacement(body: &ControlReplacement) -> Option<Vec<Strin
 }
 
 pub(super) fn migrate_kek(body: &MigrateKek) -> Vec<String> {
-    let text = match body.to_key_services {
-        _ if body.cancel => "cancel the pending migration of the key-encryption key",
-        true => "seal every server's vault under the key services in its configuration",
-        false => {
-            "seal every server's vault under its local key or passphrase: key services no longer protect it"
-        }
+    let text = if body.cancel {
+        "cancel the pending migration of the key-encryption key"
+    } else if body.to_key_services {
+        "seal every server's vault under the key services in its configuration"
+    } else {
+        "seal every server's vault under its local key or passphrase: key services no longer protect it"
     };
     vec![text.to_owned()]
 }

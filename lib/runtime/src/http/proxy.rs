@@ -116,9 +116,10 @@ impl Proxy {
             ),
             _ => format!("allow {destination} in the proxy, or add {host} to NO_PROXY"),
         };
-        let kind = match super::retry::is_temporary_status(status) {
-            true => io::ErrorKind::ConnectionRefused,
-            false => io::ErrorKind::PermissionDenied,
+        let kind = if super::retry::is_temporary_status(status) {
+            io::ErrorKind::ConnectionRefused
+        } else {
+            io::ErrorKind::PermissionDenied
         };
         io::Error::new(kind, format!("the proxy returned {status}; {next_step}"))
     }
@@ -234,8 +235,9 @@ pub(super) async fn check_public(network: &dyn Network, address: &Address) -> io
         }
         _ => false,
     };
-    match is_public {
-        true => Ok(()),
-        false => Err(NotPublicError::new(address).into()),
+    if is_public {
+        Ok(())
+    } else {
+        Err(NotPublicError::new(address).into())
     }
 }

@@ -96,9 +96,10 @@ pub fn web_client_config(clock: Arc<dyn Clock>, trust: WebTrust) -> Result<Clien
         checks: trust.checks,
         algorithms: provider.signature_verification_algorithms,
     };
-    let versions: &[_] = match trust.allows_tls12 {
-        true => &[&TLS13, &TLS12],
-        false => &[&TLS13],
+    let versions: &[_] = if trust.allows_tls12 {
+        &[&TLS13, &TLS12]
+    } else {
+        &[&TLS13]
     };
     let builder = ClientConfig::builder_with_details(provider, time_provider(clock))
         .with_protocol_versions(versions)?

@@ -64,13 +64,17 @@ fn other_agents(state: &State, agent: &SpiffeId, method: &str) -> Option<String>
              other pods; k8s_psat distinguishes them{running}"
         ));
     }
-    (count > 0).then(|| match is_extended {
-        true => format!("this machine's other agents ({count}) are banned too: {ids}. To lift the ban, delete all of them"),
-        false if is_session => format!(
-            "warning: other agents with this instance ID ({count}) stay attested, because a session can be named after \
-             any instance. Ban any that belong to this machine: {ids}"
-        ),
-        false => format!("warning: the upgrade is not finished, so ban this machine's other agents ({count}) yourself: {ids}"),
+    (count > 0).then(|| {
+        if is_extended {
+            format!("this machine's other agents ({count}) are banned too: {ids}. To lift the ban, delete all of them")
+        } else if is_session {
+            format!(
+                "warning: other agents with this instance ID ({count}) stay attested, because a session can be named after \
+                 any instance. Ban any that belong to this machine: {ids}"
+            )
+        } else {
+            format!("warning: the upgrade is not finished, so ban this machine's other agents ({count}) yourself: {ids}")
+        }
     })
 }
 
