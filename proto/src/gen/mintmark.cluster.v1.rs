@@ -1174,6 +1174,23 @@ pub struct CheckEntriesRequest {
     /// Judge each creation and update by itself. Otherwise, and before 0.6, roles, the policy and approvals judge whole batches.
     #[prost(bool, tag = "5")]
     pub separately: bool,
+    /// Each step evaluates the next items of each list, and the remaining items follow. The order of the results stays the same.
+    ///
+    /// ignored before 0.6
+    #[prost(message, repeated, tag = "6")]
+    pub steps: ::prost::alloc::vec::Vec<check_entries_request::Step>,
+}
+/// Nested message and enum types in `CheckEntriesRequest`.
+pub mod check_entries_request {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Step {
+        #[prost(uint32, tag = "1")]
+        pub create: u32,
+        #[prost(uint32, tag = "2")]
+        pub update: u32,
+        #[prost(uint32, tag = "3")]
+        pub delete: u32,
+    }
 }
 /// A change to something other than an entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,6 +1,6 @@
 //! The `entries` section.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -146,6 +146,7 @@ pub fn plan(
     }
     plan_undeclared(&matched_ids(declared), existing, target, plan);
     prevent_lockout(existing, target, plan);
+    order_takeovers(existing, &mut plan.changes);
     Ok(())
 }
 
@@ -267,6 +268,7 @@ fn plan_undeclared(
             let action = Action::DeleteEntry(Box::new(old.clone()));
             deletions.push(Change {
                 id: old.id.clone(),
+                key: old.id.clone(),
                 ..Change::new(Kind::Entries, Verb::Delete, name, action)
             });
         } else if is_prunable || (is_eligible && ownership.may_have_declared(owner(old))) {
@@ -314,6 +316,53 @@ fn reassigned(plan: &Plan) -> BTreeSet<String> {
         all.extend(traits(entry));
     }
     all
+}
+
+/// No two entries may have the same [`key`], so a change needs the update or deletion that frees its new one.
+///
+/// A dependency that would close a cycle, as in a swap, is left out, and the server rejects that change.
+fn order_takeovers(existing: &[EntryDocument], changes: &mut [Change]) {
+    let by_id = BTreeMap::from_iter(existing.iter().map(|one| (&*one.id, one)));
+    let (mut holders, mut needs) = (BTreeMap::new(), BTreeMap::new());
+    for change in changes.iter().filter(|one| one.kind == Kind::Entries) {
+        holders.extend(
+            by_id
+                .get(&*change.id)
+                .map(|old| (key(old), change.key.clone())),
+        );
+        let entries = change.needs.iter().filter(|need| need.0 == Kind::Entries);
+        needs.insert(
+            change.key.clone(),
+            Vec::from_iter(entries.map(|need| need.1.clone())),
+        );
+    }
+    let mut awaited = BTreeSet::new();
+    for change in changes.iter_mut().filter(|one| !one.is_deletion()) {
+        if let Some(holder) = change.entry().and_then(|new| holders.get(&key(new)))
+            && !leads_to(holder, &change.key, &needs)
+        {
+            needs
+                .entry(change.key.clone())
+                .or_default()
+                .push(holder.clone());
+            change.needs.push((Kind::Entries, holder.clone()));
+            awaited.insert(holder);
+        }
+    }
+    for change in changes.iter_mut().filter(|one| one.kind == Kind::Entries) {
+        change.makes_way = awaited.contains(&change.key);
+    }
+}
+
+/// Returns true if `from` is `to`, or needs it directly or indirectly.
+fn leads_to(from: &str, to: &str, needs: &BTreeMap<String, Vec<String>>) -> bool {
+    let (mut open, mut seen) = (vec![from], BTreeSet::new());
+    while let Some(next) = open.pop() {
+        if seen.insert(next) {
+            open.extend(needs.get(next).into_iter().flatten().map(String::as_str));
+        }
+    }
+    seen.contains(to)
 }
 
 /// Ensures that the caller's last admin entry is removed only after a replacement has been stored.

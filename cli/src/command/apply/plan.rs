@@ -117,7 +117,8 @@ pub enum Action {
     None,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Servers return their verdicts on entries in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verb {
     Create,
     Update,
@@ -149,6 +150,8 @@ pub struct Change {
     pub key: String,
     /// Changes that must have been applied first, if the plan contains them.
     pub needs: Vec<(Kind, String)>,
+    /// Whether another entry takes over the SPIFFE ID, parent and selectors that this one gives up.
+    pub makes_way: bool,
     /// Steps run in ascending order. The changes of a step have one kind and verb, and do not need each other.
     pub step: usize,
     pub verdict: Verdict,
@@ -182,6 +185,7 @@ impl Change {
             action,
             fingerprint: String::new(),
             needs: Vec::new(),
+            makes_way: false,
             step: 0,
             verdict: Verdict::default(),
             status: Status::Planned,
@@ -209,12 +213,12 @@ impl Change {
     /// Orders the changes whose `needs` are met.
     ///
     /// Withdrawing access to a secret never has to wait. Other deletions come last and in reverse order, so that
-    /// nothing is deleted before the objects that refer to it.
-    fn precedence(&self) -> (u8, u8, bool) {
+    /// nothing is deleted before the objects that refer to it, unless an entry makes way for another.
+    fn precedence(&self) -> (u8, u8, Verb) {
         match (self.kind, self.verb) {
-            (Kind::Secrets, Verb::Delete) => (0, 0, false),
-            (kind, Verb::Delete) => (2, u8::MAX - kind as u8, false),
-            (kind, verb) => (1, kind as u8, verb == Verb::Update),
+            (Kind::Secrets, Verb::Delete) => (0, 0, self.verb),
+            (kind, Verb::Delete) if !self.makes_way => (2, u8::MAX - kind as u8, self.verb),
+            (kind, verb) => (1, kind as u8, verb),
         }
     }
 
@@ -356,7 +360,8 @@ impl Plan {
         let (mut rest, mut step) = (std::mem::take(&mut self.changes), 0);
         while !rest.is_empty() {
             // An entry needs its issuer and federations to exist, so it does not wait for their deletion.
-            let can_be_needed = |one: &&Change| !one.is_deletion() || one.kind == Kind::Secrets;
+            let can_be_needed =
+                |one: &&Change| !one.is_deletion() || one.makes_way || one.kind == Kind::Secrets;
             let needed = rest.iter().filter(can_be_needed);
             let keys = BTreeSet::from_iter(needed.map(|one| (one.kind, one.key.clone())));
             let is_blocked = |one: &Change| one.needs.iter().any(|need| keys.contains(need));
@@ -430,9 +435,8 @@ pub fn lockout(reason: String) -> Failure {
 mod tests {
     use super::*;
 
-    /// Servers return verdicts in this order, so any other would give an entry the verdict of another.
     #[test]
-    fn entries_are_created_then_updated_then_deleted_whatever_they_need() {
+    fn needing_another_kind_does_not_reorder_entries() {
         let verbs = [Verb::Create, Verb::Update, Verb::Delete];
         for kind in [Kind::Issuers, Kind::Federations] {
             for verb in verbs {

@@ -2,12 +2,13 @@
 
 use mintmark_cli_common::planned_change::{at_stage, command, put_bundle, put_federation};
 use mintmark_client::failure::Failure;
+use mintmark_proto::mintmark::cluster::v1::check_entries_request::Step;
 use mintmark_proto::mintmark::cluster::v1::other_change::{Change as Tried, Stage};
 use mintmark_proto::mintmark::cluster::v1::{CheckEntriesRequest, OtherChange};
 use mintmark_proto::mintmark::raft::v1::{self as raft, command::Body};
 use prost::Message as _;
 
-use super::plan::{Action, Change, Kind, Target};
+use super::plan::{Action, Change, Kind, Target, Verb};
 use super::report::verb_name;
 use crate::command::entry::dry_run::{self, DryRun};
 use crate::command::entry::requests;
@@ -17,6 +18,7 @@ pub async fn fetch(changes: &mut [&mut Change], target: &Target<'_>) -> Result<D
     let mut request = CheckEntriesRequest {
         // Batches on the admin socket are never divided.
         separately: !target.is_local(),
+        steps: entry_steps(changes),
         ..CheckEntriesRequest::default()
     };
     let (mut entries, mut others) = (Vec::new(), Vec::new());
@@ -39,11 +41,33 @@ pub async fn fetch(changes: &mut [&mut Change], target: &Target<'_>) -> Result<D
     }
     let channel = target.channel.clone();
     let mut checked = Box::pin(dry_run::check(request, channel, target.context)).await?;
+    entries.sort_by_key(|one| one.verb);
     let entries = entries.into_iter().zip(checked.entries.drain(..));
     for (change, verdict) in entries.chain(others.into_iter().zip(checked.others.drain(..))) {
         change.verdict = verdict;
     }
     Ok(checked)
+}
+
+/// Counts the entries in each step, except for the final deletions, which follow the changes to other kinds.
+fn entry_steps(changes: &[&mut Change]) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for part in changes.chunk_by(|a, b| a.step == b.step) {
+        let mut step = Step::default();
+        for change in part.iter().filter(|one| one.entry().is_some()) {
+            match change.verb {
+                Verb::Create => step.create += 1,
+                Verb::Update => step.update += 1,
+                Verb::Delete => step.delete += 1,
+            }
+        }
+        steps.push(step);
+    }
+    while steps
+        .pop_if(|last| last.create + last.update == 0)
+        .is_some()
+    {}
+    steps
 }
 
 /// Fails the change with the error that its request would return, if any.

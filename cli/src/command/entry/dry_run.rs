@@ -149,5 +149,6 @@ fn take_entries(all: &mut CheckEntriesRequest) -> CheckEntriesRequest {
         delete: all.delete.drain(..deletions).collect(),
         others: Vec::new(),
         separately: all.separately,
+        steps: std::mem::take(&mut all.steps),
     }
 }

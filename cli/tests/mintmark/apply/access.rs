@@ -268,6 +268,64 @@ fn a_dry_run_predicts_the_order_and_outcome_of_every_change() {
     assert_eq!(predicted, real.map(|one| one.replace("applied", "planned")));
 }
 
+/// Each service has its own edit of the entries `a` (UID 1) and `b` (UID 2), and may add `c`. UID 0 stands for no entry.
+#[test]
+fn entries_take_over_each_others_selectors_in_one_run() {
+    let is_distinct =
+        |uids: &[u32; 3]| (1..4).all(|uid| uids.iter().filter(|one| **one == uid).count() < 2);
+    let edits = (0..64)
+        .map(|n| [n % 4, n / 4 % 4, n / 16])
+        .filter(is_distinct);
+    let edits = Vec::from_iter(edits.filter(|uids| uids[..2] != [2, 1]));
+    let file = |edits: &[[u32; 3]]| {
+        let mut text = String::new();
+        for (service, uids) in edits.iter().enumerate() {
+            for (id, uid) in ["a", "b", "c"].iter().zip(uids).filter(|one| *one.1 > 0) {
+                text += &web(*uid, &format!(", id: {id}{service}"))
+                    .replace("/web", &format!("/web{service}"));
+            }
+        }
+        text
+    };
+    for connection in ["", " --context ci"] {
+        let cluster = Cluster::start();
+        cluster.sign_in("admin");
+        let line = format!("{PRUNE} --prune-max 100{connection}");
+        cluster.declare("a", &file(&vec![[1, 2, 0]; edits.len()]), "");
+        cluster.run(0, &line);
+
+        cluster.declare("a", &file(&[[2, 1, 0]]), "");
+        for flag in [" --dry-run", ""] {
+            let swap = cluster.changes(1, &format!("apply -f a.yaml{connection}{flag}"));
+            assert_eq!(swap, ["failed update entry", "skipped update entry"]);
+        }
+
+        cluster.declare("a", &file(&edits), "");
+        let predicted = cluster.changes(8, &format!("{line} --dry-run")).join(",");
+        assert_eq!(
+            cluster.changes(0, &line).join(","),
+            predicted.replace("planned", "applied")
+        );
+        assert!(cluster.changes(0, &line).is_empty());
+    }
+}
+
+#[test]
+fn a_takeover_waits_for_the_approval_that_frees_its_selectors() {
+    let cluster = Cluster::start();
+    cluster.sign_in("admin");
+    cluster.declare("a", &(web(1, ", id: a") + &web(2, ", id: b")), "");
+    cluster.run(0, PRUNE);
+    cluster.run(0, "governance approvals --require 1");
+    cluster.declare(
+        "a",
+        &(web(2, ", id: a") + &web(3, ", id: b, admin: true")),
+        "",
+    );
+    let changes = cluster.changes(8, &format!("{PRUNE} --context ci"));
+    assert_eq!(changes, ["pending update entry", "skipped update entry"]);
+}
+
 #[test]
 fn entry_apply_revokes_before_it_waits_for_an_approval() {
     let cluster = Cluster::start();

@@ -11,6 +11,7 @@ use mintmark_access::site_policy::PolicyVerdict;
 use mintmark_access::{Caller, Permit};
 use mintmark_governance::role::Permission;
 use mintmark_proto::convert::entry::default_update_mask;
+use mintmark_proto::mintmark::cluster::v1::check_entries_request::Step;
 use mintmark_proto::mintmark::cluster::v1::check_entries_response as response;
 use mintmark_proto::mintmark::cluster::v1::other_change::Stage;
 use mintmark_proto::mintmark::cluster::v1::{CheckEntriesRequest, CheckEntriesResponse};
@@ -33,6 +34,11 @@ use crate::request::{RequestGuard, check_accepted};
 
 /// Maximum number of parents whose agents are returned.
 const PARENTS_MAX: usize = 64;
+const REMAINING_PUTS: Step = Step {
+    create: u32::MAX,
+    update: u32::MAX,
+    delete: 0,
+};
 
 impl EntryService {
     /// Returns the results that the batch methods would return. `agents_of` finds the agents that would serve an entry.
@@ -48,6 +54,7 @@ impl EntryService {
             request.update.len(),
             request.delete.len(),
             request.others.len(),
+            request.steps.len(),
         ];
         counts.into_iter().try_for_each(check_batch_size)?;
         let separately = request.separately;
@@ -70,16 +77,30 @@ impl EntryService {
             let entry = self.requested(permit, &decode(bytes)?, || ids.id_at(position))?;
             Ok((&entry).into())
         });
-        let created = created.collect();
-        let body = |entries| Body::CreateEntries(CreateEntries { entries });
-        let mut outcomes = rehearsal.try_items(created, separately, body).await?;
+        let mut created = Vec::from_iter(created).into_iter();
         let updated = request.update.iter().map(|bytes| {
             let update = decode(bytes)?;
             self.updated(permit, &update, Some(&default_update_mask(&update)))
         });
-        let updated = updated.collect();
-        let body = |updates| Body::UpdateEntries(UpdateEntries { updates });
-        outcomes.extend(rehearsal.try_items(updated, separately, body).await?);
+        let mut updated = Vec::from_iter(updated).into_iter();
+        let deleted = request
+            .delete
+            .iter()
+            .map(|id| parse_id(id).map(|id| id.to_string()));
+        let mut deleted = Vec::from_iter(deleted).into_iter();
+        let create = |entries| Body::CreateEntries(CreateEntries { entries });
+        let update = |updates| Body::UpdateEntries(UpdateEntries { updates });
+        let delete = |ids| Body::DeleteEntries(DeleteEntries { ids });
+        let (mut outcomes, mut updates, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
+        for step in request.steps.iter().chain([&REMAINING_PUTS]) {
+            let items = created.by_ref().take(step.create as usize).collect();
+            outcomes.extend(rehearsal.try_items(items, separately, create).await?);
+            let items = updated.by_ref().take(step.update as usize).collect();
+            updates.extend(rehearsal.try_items(items, separately, update).await?);
+            let items = deleted.by_ref().take(step.delete as usize).collect();
+            deletions.extend(rehearsal.try_items(items, false, delete).await?);
+        }
+        outcomes.extend(updates);
         let accepted = Vec::from_iter(outcomes.iter().filter_map(|(outcome, _)| match outcome {
             ItemOutcome::Decided(item) if item.refusal() == Refusal::Unspecified => {
                 item.entry.as_ref()
@@ -87,35 +108,17 @@ impl EntryService {
             _ => None,
         }));
         Box::pin(others.try_stage(Stage::AfterUpdates, &accepted, &mut rehearsal)).await;
-        let deleted = request
-            .delete
-            .iter()
-            .map(|id| parse_id(id).map(|id| id.to_string()));
-        let deleted = deleted.collect();
-        let body = |ids| Body::DeleteEntries(DeleteEntries { ids });
-        let deletions = rehearsal.try_items(deleted, false, body).await?;
+        deletions.extend(
+            rehearsal
+                .try_items(deleted.collect(), false, delete)
+                .await?,
+        );
         Box::pin(others.try_stage(Stage::Last, &[], &mut rehearsal)).await;
 
-        let by_parent: BTreeMap<_, _> = accepted
-            .into_iter()
-            .map(|entry| (&entry.parent_id, entry))
-            .collect();
-        let parents = by_parent
-            .into_iter()
-            .take(PARENTS_MAX)
-            .filter_map(|(id, entry)| {
-                let agents = rehearsal
-                    .slot
-                    .run_timed(|| agents_of(&rehearsal.state, entry))?;
-                Some(response::Parent {
-                    id: id.clone(),
-                    agents,
-                })
-            });
         Ok(CheckEntriesResponse {
             results: outcomes.iter().chain(&deletions).map(to_wire).collect(),
             other_results,
-            parents: parents.collect(),
+            parents: rehearsal.parents_of(&accepted, agents_of),
             needs_approval: rehearsal.needs_approval,
             is_read_only: rehearsal.is_read_only,
         })
@@ -221,6 +224,25 @@ impl<'a> Rehearsal<'a> {
             None => approvals.next().flatten(),
         }));
         Ok(merge(places, decided)?.into_iter().zip(approvals).collect())
+    }
+
+    fn parents_of(
+        &mut self,
+        entries: &[&Entry],
+        agents_of: impl Fn(&State, &Entry) -> Option<Vec<String>>,
+    ) -> Vec<response::Parent> {
+        let by_parent = BTreeMap::from_iter(entries.iter().map(|entry| (&entry.parent_id, *entry)));
+        let parents = by_parent
+            .into_iter()
+            .take(PARENTS_MAX)
+            .filter_map(|(id, entry)| {
+                let agents = self.slot.run_timed(|| agents_of(&self.state, entry))?;
+                Some(response::Parent {
+                    id: id.clone(),
+                    agents,
+                })
+            });
+        parents.collect()
     }
 
     async fn policy_verdicts(&self, body: &Body) -> Vec<PolicyVerdict> {
