@@ -40,7 +40,7 @@ pub async fn unseal_when_kek_appears(
     }
     tracing::warn!(
         "this server is sealed: its key-encryption key is missing, so it replicates but does not issue. Provide \
-         the key at the location that `kek` configures; a restart is needed only for a systemd credential"
+         the key at the location that `kek` configures; a restart is needed only for a systemd credential or variable, or if you edit `kek`"
     );
     let mut schedule = schedule(stop, CHECK_INTERVAL);
     while schedule.next().await {

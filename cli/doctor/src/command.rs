@@ -43,7 +43,8 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
 pub async fn check_selected_cluster(context: &Context) -> Result<Vec<Finding>, Failure> {
     let is_remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?.is_some();
     let channel = context.args.connect_server(&context.host).await?;
-    let key = "put the key in the location set by `kek` in the server's configuration";
+    let key = "put the key in the location set by `kek` in the server's configuration. If you have edited `kek` since \
+        the server started, restart it";
     let local = (!is_remote).then_some((Path::new("FILE"), key));
     Ok(check_cluster(channel, local, context).await)
 }

@@ -224,9 +224,9 @@ codes! {
     SEALED = 1303:
         "The server is sealed.",
         "Restore its key-encryption key to the location configured in `kek`. The server detects a key file within \
-         seconds. If the key comes from systemd or the environment, restart the server. If you use key services, the \
-         server retries automatically and logs which service is failing. Other servers continue to issue SVIDs in the \
-         meantime.";
+         seconds. If the key comes from systemd or the environment, or if you edit `kek`, restart the server. If you use \
+         key services, the server retries automatically and logs which service is failing. Other servers continue to \
+         issue SVIDs in the meantime.";
     STALE = 1304:
         "The server cannot reach a quorum, so it refuses to sign or to return potentially stale responses.",
         "Use another server, or wait until connectivity is restored. If every server returns this error, a majority of \

@@ -160,7 +160,7 @@ impl Vault {
         let outcome = match pair {
             _ if migration.cancel => self.cancel(host, load_settings).await?,
             None => {
-                let next_step = "restore its previous key and `kek` section; `mintmark doctor` shows what is missing";
+                let next_step = "restore its previous key and `kek` section, and restart it if you edit that section; `mintmark doctor` shows what is missing";
                 let obstacle = Obstacle::new("the server is sealed".to_owned(), next_step);
                 return Err(Obstacle {
                     kind: ErrorKind::Unavailable,
@@ -323,7 +323,7 @@ impl Vault {
                 ", and the previous key cannot be verified either, so do not restart this server";
         }
         let next_step = match durability {
-            Durability::NeedsConfirmation => advice_to_confirm(key),
+            Durability::NeedsConfirmation => advice_to_confirm(key, settings),
             _ if has_fallback => PROVE_BY_RESTART.to_owned(),
             _ => self.advice_without_fallback(host, settings).await,
         };
@@ -337,7 +337,7 @@ impl Vault {
         if settings.durability(key, &*host.disk, &self.file) == Durability::NeedsConfirmation
             && self.stored_under(host, &previous.settings).await.is_some()
         {
-            advice_to_confirm(key)
+            advice_to_confirm(key, settings)
         } else {
             USE_KEY_FILE.to_owned()
         }
@@ -377,10 +377,11 @@ fn seal_locally(
         .ok_or(KekError::NoLocalKey)
 }
 
-fn advice_to_confirm(key: &KekSource) -> String {
+fn advice_to_confirm(key: &KekSource, settings: &KekSettings) -> String {
+    let listed = &settings.durable_files;
     format!(
-        "if \"{key}\" outlasts a reboot and the replacement of any container, add it to the list \
-         `kek.durable_files`, and repeat the migration. Otherwise, {USE_KEY_FILE}"
+        "if \"{key}\" outlasts a reboot and the replacement of any container, add exactly that path to \
+         `kek.durable_files` (now {listed:?}), and repeat the migration. Otherwise, {USE_KEY_FILE}"
     )
 }
 
@@ -390,7 +391,9 @@ fn advice_after_reseal(protection: &Protection) -> String {
             delete the old local keys; keep the credentials of the key services".to_owned();
     }
     let key = &protection.settings.local;
-    format!(
-        "keep {key}, which is now the only key, and remove `kek.services` from the configuration"
-    )
+    let mut advice = format!("keep {key}, which is now the only key");
+    if !protection.settings.services.is_empty() {
+        advice += ", and remove `kek.services` from the configuration";
+    }
+    advice
 }

@@ -178,6 +178,22 @@ fn a_credential_replaces_a_key_only_after_a_restart_has_proved_it() {
         let file = format!("[kek]\nfile = {outside:?}\n");
         site.configure("a", &file);
         site.refuses("a", TO_LOCAL, &["pending", "`kek.durable_files`"]);
+
+        // The new file does not survive a reboot.
+        std::fs::remove_file(&outside).unwrap();
+        site.restart("a");
+        site.wait_for_finding("a", "kek-migration", "warning", "restart it if you edit");
+        site.configure(
+            "a",
+            &format!("[kek]\nfile = {:?}\n", site.path("a/keys/new")),
+        );
+        site.wait_for_finding("a", "vault", "critical", "edited `kek`");
+        site.restart("a");
+        site.wait_until_issuing("a");
+        site.run("a", "mintmark cluster migrate-kek --cancel");
+
+        site.configure("a", &file);
+        site.refuses("a", TO_LOCAL, &["pending", "`kek.durable_files`"]);
         site.restart("a");
         site.wait_until_issuing("a");
         site.wait_for_finding("a", "kek-migration", "warning", "`kek.durable_files`");

@@ -91,7 +91,8 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
         } => {
             let key = key.display();
             format!(
-                "restore the key to {key}: the server detects it automatically, without a restart"
+                "restore the key to {key}: the server detects it automatically. If you have edited `kek` since the \
+                 server started, restart it"
             )
         }
         KekSource::SystemdCredential(name)
