@@ -18,7 +18,7 @@ use mintmark_cli_common::output::{Output, OutputFormat};
 use mintmark_client::approval_args::ApprovalArgs;
 use mintmark_client::connect::ConnectArgs;
 use mintmark_client::failure::Failure;
-use mintmark_doctor::finding::{Finding, Severity, report_findings};
+use mintmark_doctor::finding::{CLUSTER_SUBJECT, Finding, Severity, report_findings};
 use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 
@@ -242,14 +242,14 @@ fn advise_on_quorum(finding: Finding, installation: &ClusterInstallation) -> Fin
         "set servers.count={count} in the Helm chart values. If it is not lower than that, see \
          `kubectl -n {namespace} describe statefulset {stateful_set}`"
     );
-    Finding { fix, ..finding }
+    finding.fix(fix)
 }
 
 /// Adapts a finding's advice to a Helm installation. Server commands are rewritten to run from this machine, which
 /// assumes that each server is named after its pod.
 fn advise_for_chart(finding: Finding, server: &DaemonPod) -> Finding {
     let value = match finding.id {
-        "servers" if finding.fix.starts_with("mintmark token server") => Some("servers.count=3"),
+        "servers" if finding.severity == Severity::Warning => Some("servers.count=3"),
         "backup" if !finding.fix.is_empty() => Some("backupRecipients and backupClaim"),
         _ => None,
     };
@@ -258,14 +258,14 @@ fn advise_for_chart(finding: Finding, server: &DaemonPod) -> Finding {
         return Finding { fix, ..finding };
     }
     // A recovery needs stopped servers, which takes several steps with the chart.
-    if finding.id == "clock" && finding.fix.starts_with("mintmark cluster recover") {
+    if finding.id == "clock" && !finding.targets.is_empty() {
         return finding.fix("mintmark help runbooks/wrong-clock");
     }
-    let Some((command, place)) = finding.fix.rsplit_once(" # on ") else {
+    let Some(command) = &finding.server_command else {
         return finding;
     };
-    let pod = match place {
-        "a server" => server.name.as_str(),
+    let pod = match finding.about.as_str() {
+        CLUSTER_SUBJECT => server.name.as_str(),
         name => name,
     };
     let fix = format!("kubectl -n {} exec {pod} -- {command}", server.namespace);
@@ -330,28 +330,19 @@ mod tests {
     #[test]
     fn advice_for_a_server_becomes_a_command_in_its_pod() {
         let server = server_pod();
-        let fix = |fix: &str| {
+        let fix = |about: &str| {
             let finding = Finding {
-                fix: fix.to_owned(),
-                ..not_ready(&server)
+                server_command: Some("mintmark cluster status".to_owned()),
+                ..not_ready(&server).about(about)
             };
             advise_for_chart(finding, &server).fix
         };
         let exec = |pod: &str| format!("kubectl -n mintmark exec {pod} -- mintmark cluster status");
-        assert_eq!(
-            fix("mintmark cluster status # on ca-server-1"),
-            exec("ca-server-1")
-        );
-        assert_eq!(
-            fix("mintmark cluster status # on a server"),
-            exec("ca-server-0")
-        );
-        assert_eq!(fix("look at its log"), "look at its log");
-        let single = Finding {
-            id: "servers",
-            fix: "mintmark token server # on a server".to_owned(),
-            ..not_ready(&server)
-        };
+        assert_eq!(fix("ca-server-1"), exec("ca-server-1"));
+        assert_eq!(fix(CLUSTER_SUBJECT), exec("ca-server-0"));
+        let on_a_node = not_ready(&server).fix("timedatectl set-ntp true # on the node");
+        assert_eq!(advise_for_chart(on_a_node.clone(), &server), on_a_node);
+        let single = Finding::new("servers", Severity::Warning, "");
         let advised = advise_for_chart(single, &server).fix;
         assert!(advised.contains("servers.count=3"), "{advised}");
     }

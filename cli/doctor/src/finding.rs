@@ -124,6 +124,9 @@ pub struct Finding {
     /// The servers or files that the fix acts on, for callers that adapt the finding.
     #[serde(skip)]
     pub targets: Vec<String>,
+    /// The fix without its remark, if it is a `mintmark` command that must run on the server.
+    #[serde(skip)]
+    pub server_command: Option<String>,
 }
 
 impl Finding {
@@ -141,6 +144,7 @@ impl Finding {
             why: "",
             fix: String::new(),
             targets: Vec::new(),
+            server_command: None,
         }
     }
 
@@ -176,6 +180,7 @@ impl Finding {
         Self {
             fix: fix.into(),
             targets: Vec::new(),
+            server_command: None,
             ..self
         }
     }
@@ -212,7 +217,12 @@ impl Finding {
             name => name,
         };
         let fix = format!("{} # on {server}", self.fix);
-        Self { fix, ..self }
+        let server_command = self.fix.starts_with("mintmark ").then(|| self.fix.clone());
+        Self {
+            fix,
+            server_command,
+            ..self
+        }
     }
 
     /// Formats the finding for the terminal.
@@ -263,7 +273,7 @@ pub(crate) const KEK_LOCATION_HINT: &str =
     "run `mintmark doctor` on that machine: it shows where the key belongs";
 
 /// The subject of a finding that is the same on every server.
-pub(crate) const CLUSTER_SUBJECT: &str = "cluster";
+pub const CLUSTER_SUBJECT: &str = "cluster";
 
 /// Prints the findings, most severe first, and fails if any has a severity of `fail_on` or higher.
 pub fn report_findings(

@@ -83,14 +83,18 @@ fn clock(status: &Status, config_path: &Path) -> Finding {
     }
     if status.cluster_time_ahead_ms > CLUSTER_TIME_AHEAD_MAX_MS {
         let what = format!("the cluster's time is {seconds} s ahead of the clock");
-        let fix = if seconds <= CLOCK_WAIT_MAX.as_secs() {
-            format!("wait {seconds} s: issuance then resumes automatically")
+        let (fix, to_stop) = if seconds <= CLOCK_WAIT_MAX.as_secs() {
+            (
+                format!("wait {seconds} s: issuance then resumes automatically"),
+                &[][..],
+            )
         } else {
-            time_reset_command(status, config_path)
+            (time_reset_command(status, config_path), &*status.members)
         };
         return Finding::new("clock", Severity::Critical, what)
             .with_reason("nothing is issued. Either the clock is behind now, or the servers ran with a clock that was ahead")
-            .fix(fix);
+            .fix(fix)
+            .with_targets(to_stop.iter().map(|member| &member.name));
     }
     if status.members.len() < 2 {
         let what = "there is no other server to compare the clock with";
