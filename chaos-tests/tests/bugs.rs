@@ -25,7 +25,7 @@ use self::patch::{Work, patch, patch_file};
 #[test]
 fn the_patch_with_the_bugs_fits_the_sources() {
     if let Err(problem) = patch(workspace_root(), Work::Check) {
-        panic!("{problem}\nCONTRIBUTING.md, \"Bugs put in on purpose\", says how to mend it");
+        panic!("{problem}\nCONTRIBUTING.md, \"Injected bugs\", explains how to update the patch");
     }
 }
 
