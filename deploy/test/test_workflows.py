@@ -18,7 +18,7 @@ class Workflows(unittest.TestCase):
         commands = [command for file in WORKFLOWS for command in re.findall(r"\brun: (.*)", file.read_text())]
         self.assertTrue(commands)
         for command in commands:
-            self.assertRegex(command, r"^\.ci/\w+( [\w/]+)?$")
+            self.assertRegex(command, r"^\.ci/\w+( [\w/-]+| \$\{\{ matrix\.\w+ \}\})*$")
             self.assertTrue(os.access(ROOT / command.split()[0], os.X_OK), command)
 
 
