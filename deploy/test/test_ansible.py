@@ -100,7 +100,7 @@ class Role(unittest.TestCase):
         return [[int(time) for time in self.on(machine, show).split()] for machine in machines]
 
     def test_the_life_of_a_cluster(self):
-        self.old, self.new = self.package(OLD_RELEASE, "0.3.0"), self.package(MINTMARK, "0.6.0")
+        self.old, self.new = self.package(OLD_RELEASE, "0.3.0"), self.package(MINTMARK, "0.7.0")
         self.create()
         self.run_again()
         self.add_an_agent()
@@ -165,7 +165,7 @@ class Role(unittest.TestCase):
                  "audit": {"file": [{"path": '/var/log/mintmark/"audit" ü.jsonl'}]}}
         self.variables("group_vars/all/config", extra=extra)
         self.assertEqual(self.play("--limit", "!web1*"), SERVERS)
-        self.assertEqual([self.ask(name, "cluster status")["version"] for name in SERVERS], ["0.6.0"] * 3)
+        self.assertEqual([self.ask(name, "cluster status")["version"] for name in SERVERS], ["0.7.0"] * 3)
         times = [time for lifetime in self.lifetimes() + self.lifetimes("agent", ["ca3"]) for time in lifetime]
         self.assertEqual(times, sorted(times), "each daemon is ready before the next one stops")
         config = tomllib.loads(self.on("ca2", "cat /etc/mintmark/server.toml"))
@@ -199,10 +199,10 @@ class Role(unittest.TestCase):
 
         self.on("web1", "systemd-run -p User=tss -p RuntimeDirectory=swtpm swtpm socket --tpm2 --tpmstate dir=/run/swtpm "
                        "--flags not-need-init,startup-clear --server type=unixio,path=/run/swtpm/tpm,mode=0660")
-        self.variables("host_vars/web1.example.org", **self.archive(self.folder / "0.6.0/usr/bin/mintmark"), mintmark_agent_attestor="tpm",
+        self.variables("host_vars/web1.example.org", **self.archive(self.folder / "0.7.0/usr/bin/mintmark"), mintmark_agent_attestor="tpm",
                        mintmark_agent_config={"attestation": {"tpm": {"device": "/run/swtpm/tpm"}}})
         # Release 0.3 cannot read the endorsement key.
-        shutil.copy(self.folder / "0.6.0/usr/bin/mintmark", f"/proc/{(self.folder / 'web1.pid').read_text().strip()}/root/tmp")
+        shutil.copy(self.folder / "0.7.0/usr/bin/mintmark", f"/proc/{(self.folder / 'web1.pid').read_text().strip()}/root/tmp")
         key = until("the TPM responds", lambda: self.on("web1", "/tmp/mintmark tpm ek --device /run/swtpm/tpm || true").strip())
         self.machines.on("ca1", f"mintmark cluster finish-upgrade && mintmark tpm create {key}")
         self.assertEqual(self.play("--limit", "web1*"), ["web1"])
