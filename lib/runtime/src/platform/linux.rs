@@ -104,12 +104,21 @@ pub(crate) fn peer_pidfd(socket: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
 
 /// Returns true if the peer of a TCP connection has acknowledged every segment.
 pub(crate) fn is_all_acknowledged(socket: &OwnedFd) -> io::Result<bool> {
-    Ok(getsockopt(socket, tcp::TcpInfo)?.tcpi_unacked == 0)
+    Ok(getsockopt(socket, tcp::TcpInfo)?.unacknowledged == 0)
 }
 
 /// The macro declares a public type, so wrap it in a module to keep it out of the crate's public API.
 mod tcp {
     use nix::{getsockopt_impl, libc, sockopt_impl};
+
+    /// The start of `struct tcp_info`. The structure grows with the kernel, and `nix` panics unless the kernel fills
+    /// the whole buffer, so request no more than the fields up to the one that we read.
+    #[repr(C)]
+    #[derive(Clone, Copy, Debug)]
+    pub struct TcpInfoPrefix {
+        _earlier_fields: [u8; std::mem::offset_of!(libc::tcp_info, tcpi_unacked)],
+        pub unacknowledged: u32,
+    }
 
     sockopt_impl!(
         /// The kernel's statistics for a TCP connection.
@@ -117,6 +126,6 @@ mod tcp {
         GetOnly,
         libc::IPPROTO_TCP,
         libc::TCP_INFO,
-        libc::tcp_info
+        TcpInfoPrefix
     );
 }
