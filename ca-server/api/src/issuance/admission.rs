@@ -94,7 +94,7 @@ impl Admission {
         let priority = match urgency {
             Urgency::Expiring => self.claim_urgency(agent.as_str(), count),
             Urgency::Normal => Priority::Normal,
-            Urgency::Deferrable => Priority::Deferrable,
+            Urgency::Deferrable | Urgency::Background => Priority::Deferrable,
         };
         self.admit(priority, agent.as_str(), count).await
     }
