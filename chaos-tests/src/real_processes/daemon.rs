@@ -103,12 +103,7 @@ pub(super) fn print_end_of_log(path: &Path) {
     eprintln!("--- {}:\n{}", path.display(), lines[first..].join("\n"));
 }
 
-/// Open file descriptors of a process; 0 if they cannot be counted.
+/// Open file descriptors of a process; 0 if they cannot be counted. The daemons are not dumpable, so this needs root.
 pub fn open_descriptors(pid: u32) -> usize {
-    let path = format!("/proc/{pid}/fd");
-    match std::fs::read_dir(&path) {
-        Ok(descriptors) => descriptors.count(),
-        // The daemons are not dumpable, so only root can list the directory. Since Linux 6.2 its size is the count.
-        Err(_) => std::fs::metadata(&path).map_or(0, |directory| directory.len() as usize),
-    }
+    std::fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count)
 }

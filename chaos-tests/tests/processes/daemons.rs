@@ -204,7 +204,7 @@ fn open_files(pid: i32) -> usize {
     let count = open_descriptors(pid.cast_unsigned());
     assert!(
         count > 0,
-        "cannot count the descriptors of process {pid}: use Linux 6.2 or later, or run this test as root"
+        "cannot count the descriptors of process {pid}: run this test as root"
     );
     count
 }
@@ -226,6 +226,7 @@ fn clients_come_and_go(dev: &DevCluster) {
 }
 
 #[test]
+#[ignore = "needs root: run `.ci/full privileged`"]
 fn disconnected_clients_leave_nothing_open() {
     const SLACK: usize = 10;
     let dev = DevCluster::start(&[]);
