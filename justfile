@@ -14,7 +14,7 @@ fix:
 
 # The main job.
 dev *args:
-    cargo run -p mintmark -- dev {{args}}
+    cargo run -F dev -p mintmark -- dev {{args}}
 
 # Hybrid signatures and start-up. benches/README.md has the other benchmarks.
 bench:

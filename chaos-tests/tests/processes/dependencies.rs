@@ -103,6 +103,38 @@ fn assert_excludes(arguments: &[&str], forbidden: &[&str]) {
     }
 }
 
+/// Returns each package with its features. A package appears twice if macros use it with other features.
+fn packages_with_features(arguments: &[&str]) -> BTreeSet<String> {
+    let tree = cargo(&[&["tree", "--prefix=none", "--format={p} {f}"], arguments].concat());
+    tree.lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
+}
+
+#[test]
+fn the_tests_reuse_every_package_of_the_development_build() {
+    let first = packages_with_features(&["--package=mintmark", "--features=dev", "--edges=no-dev"]);
+    let tests = packages_with_features(&["--workspace"]);
+    let rebuilt: Vec<_> = first.difference(&tests).collect();
+    assert!(
+        rebuilt.is_empty(),
+        "the tests enable more features of {rebuilt:#?}; add those to cli/test-features/Cargo.toml"
+    );
+}
+
+#[test]
+fn installed_binaries_have_no_test_features() {
+    let has_test_features = |features| {
+        packages_with_features(&["--package=mintmark", "--edges=no-dev", features])
+            .iter()
+            .filter_map(|line| line.rsplit(' ').next())
+            .flat_map(|features| features.split(','))
+            .any(|feature| ["testing", "test-util"].contains(&feature))
+    };
+    assert!(!has_test_features("--features=default"));
+    assert!(has_test_features("--features=dev"));
+}
+
 #[test]
 fn nothing_that_does_io_is_a_dependency_of_the_state() {
     let io = [

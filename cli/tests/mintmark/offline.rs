@@ -16,15 +16,14 @@ mod newer;
 mod site;
 
 use std::path::Path;
-use std::process::Output;
+use std::process::{Command, Output};
 
-use assert_cmd::Command;
 use log::{Log, ORIGIN};
 use site::Site;
 
 /// Runs a `mintmark audit` subcommand in a directory.
 fn audit(folder: &Path, arguments: &[&str]) -> Output {
-    let mut command = Command::cargo_bin("mintmark").unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_mintmark"));
     command.arg("audit").args(arguments).current_dir(folder);
     command.output().unwrap()
 }

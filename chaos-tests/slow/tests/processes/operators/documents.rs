@@ -27,7 +27,7 @@ const STOOD_IN: [&str; 6] = [
     "sh install.sh RELEASE KEY",
 ];
 /// The prefix with which the documents run the built binary.
-const BUILT: &str = "cargo run -p mintmark -- ";
+const BUILT: &str = "cargo run -F dev -p mintmark -- ";
 /// The line that a cluster prints for other terminals, as the documents abbreviate it.
 const EXPORT: &str = "export MINTMARK_DIR=… SPIFFE_ENDPOINT_SOCKET=unix://…";
 /// The start of a here-document.
