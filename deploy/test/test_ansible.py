@@ -17,12 +17,24 @@ from real import DEPLOY, MINTMARK, ROOT, installed, require_namespaces, run, unt
 # The upgrade tests in chaos-tests put release 0.3 here.
 OLD_RELEASE = ROOT / "target/tmp/releases/fa99f90/mintmark"
 SERVERS = ["ca1", "ca2", "ca3"]
-TOKEN = r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
+# The journal of a failed agent shows its ID, which has the same form but is public.
+TOKEN = r"(?<!/agent/join_token/)\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
 # Replaces the SSH client. Ansible passes the host and the command as the last two arguments.
 SSH = """#!/bin/bash
 host=${@: -2:1} folder=$(dirname "$0")
 [ ! -e "$folder/${host%%.*}.offline" ] || exit 255
 exec nsenter -a -t "$(<"$folder/${host%%.*}.pid")" env -i HOME=/root PATH=/usr/bin:/bin sh -c "${@: -1}"
+"""
+# Holds the lock until another process has opened it (IN_OPEN), and has had time to fail.
+HOLD_DPKG_LOCK = """
+import ctypes, fcntl, os, time
+lock = open(b"/var/lib/dpkg/lock-frontend", "w")
+fcntl.lockf(lock, fcntl.LOCK_EX)
+libc = ctypes.CDLL(None)
+events = libc.inotify_init()
+libc.inotify_add_watch(events, lock.name, 0x20)
+os.read(events, 4096)
+time.sleep(3)
 """
 
 
@@ -32,12 +44,15 @@ def guide(first):
     return next(textwrap.dedent(one) for one in blocks if one.strip().startswith(first))
 
 
-class Role(unittest.TestCase):
+class Controller(unittest.TestCase):
+    """An Ansible project, and the machines that it manages."""
+
+    hosts: list[str]
+
     def setUp(self):
         require_namespaces()
-        self.assertTrue(OLD_RELEASE.exists(), "release 0.3 is missing: run `.ci/full upgrades`")
         installed("ansible-playbook", "ansible-core")
-        self.machines = self.enterContext(Machines("", [*SERVERS, "web1"]))
+        self.machines = self.enterContext(Machines("", self.hosts))
         self.folder = self.machines.folder
         self.project = self.folder / "project"
         self.project.mkdir()
@@ -94,12 +109,69 @@ class Role(unittest.TestCase):
             archive.add(program, "mintmark")
         return {"mintmark_package": f"http://127.0.0.1:8000/{file.name}", "mintmark_checksum": hashlib.sha256(file.read_bytes()).hexdigest()}
 
+    def evict(self, machine: str) -> None:
+        [agent] = [one["id"] for one in self.ask("ca1", "agent list") if f"node/{machine}" in one["names"][0]]
+        self.on("ca1", f"mintmark agent evict {agent}")
+        until("the agent exits", lambda: "failed" in self.on(machine, "systemctl is-active mintmark-agent || true"))
+
     def lifetimes(self, unit="server", machines=SERVERS):
         """When each unit last began to stop and last became ready, in microseconds since boot."""
         show = f"systemctl show mintmark-{unit} -P ActiveExitTimestampMonotonic; systemctl show mintmark-{unit} -P ActiveEnterTimestampMonotonic"
         return [[int(time) for time in self.on(machine, show).split()] for machine in machines]
 
+
+class Rollout(Controller):
+    hosts = ["ca1", "web1", "web2", "web3"]
+
+    def inventory(self, *agents: str) -> None:
+        groups = {"mintmark_servers": {"hosts": {"ca1": None}}, "mintmark_agents": {"hosts": dict.fromkeys(agents)}}
+        (self.project / "inventory.yml").write_text(json.dumps(groups))
+
+    def test_agents_change_in_batches_and_a_bad_change_stops_at_one(self):
+        shutil.copytree(DEPLOY / "ansible", self.project, dirs_exist_ok=True)
+        self.variables("group_vars/all", mintmark_trust_domain="example.org", mintmark_server_address="127.0.0.1",
+                       **self.package(MINTMARK, "1.0.0"))
+        self.join_in_batches()
+        self.stop_a_bad_change()
+        self.pass_over_offline_and_evicted_agents()
+
+    def join_in_batches(self) -> None:
+        self.inventory("web1", "web2", "web3", "ca1")
+        self.on("web1", f"systemd-run python3 -c '{HOLD_DPKG_LOCK}'")
+        self.assertEqual(self.play("-e", "mintmark_create_cluster=true"), self.hosts)
+        self.assertIn("RETRYING: [web1]: Install the files", self.output.replace("mintmark : ", ""))
+        agents = self.output[self.output.index("PLAY [Mintmark agents]"):]
+        joins = [task for task in agents.split("TASK [mintmark : ") if task.startswith(("Create a join token", "Initialize"))]
+        hosts = [sorted(re.findall(r"^changed: \[(\w+)", task, flags=re.M)) for task in joins]
+        self.assertEqual(hosts, [["web1"]] * 2 + [["web2", "web3"]] * 2 + [["ca1"]] * 2, "tokens are created just before their use")
+
+    def stop_a_bad_change(self) -> None:
+        # The web server has this port. The first agent is exempt, so its success proves nothing.
+        self.variables("group_vars/mintmark_agents", mintmark_agent_config={"probes_address": "127.0.0.1:8000"})
+        self.variables("host_vars/web1", mintmark_agent_config={})
+        others = ["web1", "web3", "ca1"]
+        before = self.lifetimes("agent", others)
+        for _ in range(2):
+            self.assertEqual(self.play(fails_with="did not become ready.*--limit web2"), ["web2"])
+        self.assertEqual(self.lifetimes("agent", others), before)
+        self.variables("group_vars/mintmark_agents", mintmark_agent_config={"log": {"filter": "warn"}})
+        self.assertEqual(self.play("--limit", "web2"), ["web2"])
+
+    def pass_over_offline_and_evicted_agents(self) -> None:
+        # The whole first batch, and the start of the second.
+        offline = ["off1", "off2", "off3", "off4"]
+        for name in offline:
+            (self.folder / f"{name}.offline").touch()
+        self.inventory(*offline, "web1", "web2", "web3", "ca1")
+        self.evict("web1")
+        self.assertEqual(self.play(fails_with="banned or evicted"), ["ca1", "web3"])
+
+
+class Role(Controller):
+    hosts = [*SERVERS, "web1"]
+
     def test_the_life_of_a_cluster(self):
+        self.assertTrue(OLD_RELEASE.exists(), "release 0.3 is missing: run `.ci/full upgrades`")
         self.old, self.new = self.package(OLD_RELEASE, "0.3.0"), self.package(MINTMARK, "0.7.0")
         self.create()
         self.run_again()
@@ -191,9 +263,7 @@ class Role(unittest.TestCase):
 
     def join_with_a_tpm(self):
         """An evicted agent stays out until it is let back in, here with an attestor instead of a token."""
-        [agent] = [one["id"] for one in self.ask("ca1", "agent list") if "node/web1" in one["names"][0]]
-        self.on("ca1", f"mintmark agent evict {agent}")
-        until("the agent exits", lambda: "failed" in self.on("web1", "systemctl is-active mintmark-agent || true"))
+        self.evict("web1")
         self.assertEqual(self.play("--limit", "web1*", fails_with="banned or evicted"), [])
         self.on("web1", re.search(r"`(rm \S+)`", self.output[self.output.rindex("banned or evicted"):])[1])
 

@@ -5,6 +5,7 @@ mintmark_servers_group: mintmark_servers
 mintmark_create_cluster: false
 mintmark_replace_config: false
 mintmark_timeout: 120
+mintmark_lock_timeout: 600
 
 mintmark_server_address: "{{ inventory_hostname }}"
 mintmark_server_config: {}

@@ -12,42 +12,26 @@
       on {{ inventory_hostname }}, then run again.
   when: _mintmark_host.denied and not _mintmark_host.attested
 
-- name: Install the package
-  ansible.builtin.include_tasks: install.yml
-  when: not _mintmark_host.installed
+- name: Plan the changes
+  ansible.builtin.set_fact:
+    _mintmark_outdated: "{{ not _mintmark_host.attested or (_mintmark_cluster is truthy and _mintmark_needs_restart) }}"
 
-# In check mode, the cluster that provides the pin may not exist yet.
-- name: Configure the agent
-  ansible.builtin.import_tasks: configure.yml
-  when: _mintmark_cluster is truthy
+# A first batch of one host would prove nothing if that host is offline or needs no change.
+- name: Select the agent that changes first # noqa: run-once[task]
+  ansible.builtin.set_fact:
+    _mintmark_canary: >-
+      {{ ansible_play_batch | zip(ansible_play_batch | map('extract', hostvars, '_mintmark_outdated'))
+         | selectattr(1) | map('first') | first | default('') }}
+  run_once: true
 
-# The unit cannot override file permissions, and most distributions give the TPM device to this group.
-- name: Give the agent access to the TPM
-  when: mintmark_agent_attestor == 'tpm' and _mintmark_host.has_tss_group
+# Only a failed change stops the run. The refusals above concern a single host.
+- name: Update the batch
+  any_errors_fatal: true
   block:
-    - name: Create the drop-in directory
-      ansible.builtin.file:
-        path: /etc/systemd/system/mintmark-agent.service.d
-        state: directory
-        mode: "0755"
+    - name: Update one agent
+      ansible.builtin.include_tasks: update_agent.yml
+      when: inventory_hostname == _mintmark_canary
 
-    - name: Add the agent to the group tss
-      ansible.builtin.copy:
-        content: |
-          [Service]
-          SupplementaryGroups=tss
-        dest: /etc/systemd/system/mintmark-agent.service.d/tpm.conf
-        mode: "0644"
-
-- name: Join the cluster
-  ansible.builtin.include_tasks: join.yml
-  vars:
-    _mintmark_token_command: "{{ [] if mintmark_agent_attestor else ['token', 'generate', '--spiffe-id', mintmark_agent_id] }}"
-    _mintmark_init_command: >-
-      {{ ['agent', 'init', '--server', _mintmark_config.server_addresses | join(',')]
-         + (['--attestor', mintmark_agent_attestor] if mintmark_agent_attestor else []) }}
-  when: not _mintmark_host.attested
-
-- name: Restart the agent
-  ansible.builtin.include_tasks: restart.yml
-  when: _mintmark_host.attested and _mintmark_cluster is truthy and _mintmark_needs_restart
+    - name: Update the other agents
+      ansible.builtin.include_tasks: update_agent.yml
+      when: inventory_hostname != _mintmark_canary

@@ -54,6 +54,13 @@
           .rpm: rpm --upgrade --oldpackage --replacepkgs --replacefiles mintmark.rpm
           # Running the binary first rejects an archive for another architecture.
           .tar.gz: mkdir -p files && tar -xzf mintmark.tar.gz -C files && files/mintmark version && install files/mintmark* /usr/local/bin
+      environment:
+        LC_ALL: C
+      # Neither dpkg nor rpm waits for its lock, which automatic updates often hold on a new machine.
+      register: _mintmark_install
+      until: _mintmark_install is succeeded or _mintmark_install.stderr | default('') is not search('locked by|transaction lock')
+      retries: "{{ [mintmark_lock_timeout | int // 5, 1] | max }}"
+      delay: 5
       changed_when: true
   always:
     - name: Delete the download
