@@ -11,6 +11,25 @@ groups:
           summary: "{{ $labels.instance }} ({{ $labels.job }}) is unreachable"
           description: "Check its log, and run `mintmark doctor` on that host to find the cause."
 
+      # Each restart resets the timers of the other rules. A restart between two scrapes shows only as a counter reset.
+      - alert: MintmarkCrashLooping
+        expr: |
+          resets(up{job=~"mintmark.*"}[30m]) > 3
+            or resets(mintmark_raft_log_syncs_total[30m]) > 3
+            or resets(mintmark_agent_workload_api_connections_accepted_total[30m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} ({{ $labels.job }}) restarted or became unreachable {{ $value }} times in 30 minutes"
+          description: "Its log shows why it exits. Revert any recent change of its configuration or package. If it did not restart, check the network."
+
+      # Unlike the counter of leader changes, the term survives a restart. A rolling restart needs at most one election per server.
+      - alert: MintmarkLeaderUnstable
+        expr: max by (job) (changes(mintmark_raft_term[15m])) > 7
+        labels: {severity: critical}
+        annotations:
+          summary: "The servers of {{ $labels.job }} held at least {{ $value }} elections in 15 minutes, and issuance pauses during each"
+          description: "Check the servers' logs for crashes, and revert any recent change. Otherwise, `mintmark doctor` shows slow disks and links."
+
       - alert: MintmarkQuorumLost
         expr: mintmark_quorum_answers == 0
         for: 1m
@@ -236,19 +255,32 @@ groups:
         expr: >-
           max by (job) (max_over_time(mintmark_expected_agents[1h]) < mintmark_streaming_agents or mintmark_streaming_agents)
           > 1.1 * sum by (job) (mintmark_agent_push_streams) + 1
+          unless max by (job) (mintmark_quorum_answers) == 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Only some of the {{ $value }} agents of {{ $labels.job }} are connected"
           description: "Many nodes disconnected within a short time. `mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down. If they were retired, this alert ends an hour after their SVIDs expire."
 
+      # Agents cannot connect to a server that started without a quorum. This rule and the previous one would blame the nodes.
       - alert: MintmarkAllAgentsMissing
-        expr: max by (job) (mintmark_streaming_agents) > 0 unless sum by (job) (mintmark_agent_push_streams) > 0
+        expr: >-
+          max by (job) (mintmark_streaming_agents) > 0 unless sum by (job) (mintmark_agent_push_streams) > 0
+          unless max by (job) (mintmark_quorum_answers) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "None of the {{ $value }} agents of {{ $labels.job }} is connected"
           description: "Workloads keep their identities until they expire, and new workloads receive none. Check the network between agents and servers, and run `mintmark doctor` on an agent's node to see why it cannot connect."
+
+      # Only a running agent reports this, so it needs no margin for retired nodes.
+      - alert: MintmarkAgentDisconnected
+        expr: mintmark_agent_connected == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent {{ $labels.instance }} is not connected to any server"
+          description: "It cannot renew SVIDs or receive revocations. Run `mintmark doctor` on its node, and see `mintmark help runbooks/agent-offline`."
 
       - alert: MintmarkAgentSvidExpired
         expr: mintmark_agent_svid_expiry_timestamp_seconds < time()
@@ -266,8 +298,9 @@ groups:
           summary: "The agent {{ $labels.instance }} received an SVID that is not in the audit log"
           description: "An authority's key may be in use outside the cluster. See `mintmark help MM-2031` for next steps."
 
+      # A clock is also unusable until it has been compared with a quorum. A skewed one recovers at an offset of 4 s.
       - alert: MintmarkClockWrong
-        expr: mintmark_clock_good == 0
+        expr: mintmark_clock_good == 0 and abs(mintmark_clock_offset_seconds) > 4
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -356,6 +356,24 @@ tests:
         exp_samples:
           - {labels: '{alertname="MintmarkCannotIssue", member="2", reason="leader_unreachable"}', value: 1}
 
+  - name: a crash loop is reported even if every scrape succeeds, but an upgrade and its rollback are not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="mintmark-rarely-up"}', values: '1 0x4 1 0x4 1 0x4 1 0x4'}
+      - {series: 'mintmark_raft_log_syncs_total{job="mintmark-server"}', values: '9 3 5 2 7 4 3x14'}
+      - {series: 'mintmark_raft_term{job="mintmark-server"}', values: '1+12x20'}
+      - {series: 'mintmark_agent_workload_api_connections_accepted_total{job="mintmark-agent"}', values: '9 3 5 2 7 4 3x14'}
+      - {series: 'up{job="mintmark-upgraded"}', values: '1x9 0 1 1 0 1x6'}
+      - {series: 'mintmark_raft_term{job="mintmark-upgraded"}', values: '1x9 2+1x5 7x4'}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MintmarkCrashLooping", job="mintmark-rarely-up"}', value: 1}
+          - {labels: '{alertname="MintmarkCrashLooping", job="mintmark-server"}', value: 1}
+          - {labels: '{alertname="MintmarkCrashLooping", job="mintmark-agent"}', value: 1}
+          - {labels: '{alertname="MintmarkLeaderUnstable", job="mintmark-server"}', value: 1}
+
   - name: daemons that are down, sealed, wrong or expired are named
     interval: 1m
     input_series:
@@ -369,6 +387,12 @@ tests:
       - {series: 'mintmark_bundle_publish_failures_total{instance="b"}', values: '5x20'}
       - {series: 'mintmark_clock_good{instance="a"}', values: '0x20'}
       - {series: 'mintmark_clock_good{instance="b"}', values: '1x20'}
+      - {series: 'mintmark_clock_good{instance="unknown"}', values: '0x20'}
+      - {series: 'mintmark_clock_offset_seconds{instance="a"}', values: '-4.5x20'}
+      - {series: 'mintmark_clock_offset_seconds{instance="b"}', values: '4.5x20'}
+      - {series: 'mintmark_clock_offset_seconds{instance="unknown"}', values: '0x20'}
+      - {series: 'mintmark_agent_connected{instance="a"}', values: '0x20'}
+      - {series: 'mintmark_agent_connected{instance="b"}', values: '1x7 0x12'}
       - {series: 'mintmark_differing_members{instance="a"}', values: '1x20'}
       - {series: 'mintmark_differing_members{instance="b"}', values: '0x20'}
       - {series: 'mintmark_split_servers{instance="a"}', values: '2x20'}
@@ -384,6 +408,7 @@ tests:
           - {labels: '{alertname="MintmarkSvidOutsideLog", instance="a"}', value: 1}
           - {labels: '{alertname="MintmarkBundleNotPublished", instance="a"}', value: 1}
           - {labels: '{alertname="MintmarkClockWrong", instance="a"}', value: 1}
+          - {labels: '{alertname="MintmarkAgentDisconnected", instance="a"}', value: 1}
           - {labels: '{alertname="MintmarkServersDiffer", instance="a"}', value: 1}
           - {labels: '{alertname="MintmarkClusterSplit", instance="a"}', value: 1}
           - {labels: '{alertname="MintmarkSealed", instance="a"}', value: 1}

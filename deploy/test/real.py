@@ -66,6 +66,7 @@ class Site(contextlib.ExitStack):
     def __enter__(self):
         super().__enter__()
         self.folder = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory(prefix="mm")))
+        self.processes = {}
         return self
 
     def start(self, name, *command, **more):
@@ -73,21 +74,23 @@ class Site(contextlib.ExitStack):
         process = subprocess.Popen([str(part) for part in command], stdin=subprocess.DEVNULL, stdout=log, stderr=log, **more)
         self.callback(process.wait)
         self.callback(process.terminate)
+        self.processes[name] = process
         return process
 
-    def cluster(self):
+    def cluster(self, *flags):
         """Three servers and an agent, once the current user gets an identity."""
         self.directory = self.folder / "cluster"
-        self.start("dev", MINTMARK, "dev", "--servers", 3, "--dir", self.directory)
+        self.start("dev", MINTMARK, "dev", "--servers", 3, "--dir", self.directory, *flags)
         endpoints = self.directory / "endpoints.json"
         until("the cluster is up", endpoints.exists)
         self.endpoints = json.loads(endpoints.read_text())
         return self.endpoints
 
     def mintmark(self, *arguments):
-        return run(MINTMARK, *arguments, env={**os.environ, "MINTMARK_DIR": str(self.directory)})
+        sockets = {"MINTMARK_SERVER_SOCKET": self.endpoints["servers"][0]["admin_socket"]}
+        return run(MINTMARK, *arguments, env={**os.environ, "MINTMARK_DIR": str(self.directory), **sockets})
 
-    def agent(self, name, configuration=""):
+    def agent(self, name, configuration="", **more):
         """Another agent, with metrics, and a workload of its own; returns where its metrics are."""
         node = f"spiffe://{self.endpoints['trust_domain']}/node/{name}"
         token, address = self.folder / f"{name}.token", f"127.0.0.1:{port()}"
@@ -99,7 +102,7 @@ class Site(contextlib.ExitStack):
         text = re.sub(r'"[^"]*/(data/|keys/|public/|admin/)', rf'"{self.folder}/{name}/\1', text)
         config = self.folder / f"{name}.toml"
         config.write_text(f'probes_address = "{address}"\n{configuration}{text}')
-        self.start(name, MINTMARK, "agent", "run", "--config", config)
+        self.start(name, MINTMARK, "agent", "run", "--config", config, **more)
         until("the agent is ready", lambda: get(f"{address}/ready"))
         return address
 

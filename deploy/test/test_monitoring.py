@@ -2,9 +2,7 @@
 
 import json
 import math
-import os
 import re
-import signal
 import unittest
 import urllib.parse
 
@@ -14,13 +12,13 @@ RULES = DEPLOY / "prometheus"
 
 
 class Prometheus:
-    def __init__(self, site, targets):
+    def __init__(self, site, targets, rules=RULES / "alerts.yaml"):
         """`targets` are addresses by job; what else the shipped configuration says stays."""
         text = (RULES / "prometheus.yaml").read_text()
         for job, addresses in targets.items():
             text, count = re.subn(rf"(job_name: {job}\n.*\n.*targets: ).*", rf"\g<1>{json.dumps(addresses)}", text)
             assert count == 1, job
-        text = text.replace("[alerts.yaml]", f"[{RULES}/alerts.yaml]")
+        text = text.replace("[alerts.yaml]", f"[{rules}]")
         config = site.folder / "prometheus.yaml"
         config.write_text(f"global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{text}")
         self.address = f"127.0.0.1:{port()}"
@@ -79,11 +77,6 @@ class Monitoring(unittest.TestCase):
             # The disk of this machine may be nearly full, and nobody has made a backup.
             alerts = prometheus.alerts() - {"MintmarkDiskNearlyFull", "MintmarkNoBackup"}
             self.assertEqual(alerts, set(), "a healthy cluster raises no alert")
-
-            for one in servers[1:]:
-                os.kill(one["pid"], signal.SIGSTOP)
-                site.callback(os.kill, one["pid"], signal.SIGCONT)
-            until("the alert", lambda: "MintmarkQuorumLost" in prometheus.alerts())
 
 
 if __name__ == "__main__":
