@@ -53,6 +53,23 @@ class Release(unittest.TestCase):
         self.assertIn('"cryptoki"', (self.release / "mintmark-pkcs11.cdx.json").read_text())
         self.assertNotIn(str(ROOT), text)
 
+    def test_the_archive_and_both_packages_issue_an_svid(self):
+        self.assertEqual(run(ROOT / ".ci/try-release", self.release, "archive", "deb", "rpm").count("verified"), 3)
+
+    def test_an_image_passes_only_with_a_static_binary(self):
+        if "INTERP" in run("readelf", "--program-headers", MINTMARK):
+            self.assertRaisesRegex(AssertionError, "statically linked", run, ROOT / ".ci/try-release", self.release, "image")
+        else:
+            self.assertIn("verified", run(ROOT / ".ci/try-release", self.release, "image"))
+
+    def test_a_rehearsal_needs_only_loopback_and_leaves_the_release_unchanged(self):
+        require_namespaces()
+        before = run("sh", "-c", "sha256sum *", cwd=self.release)
+        isolated = ["unshare", "-n", "sh", "-c", 'ip link set lo up && "$@"', "sh"]
+        page = run(*isolated, ROOT / ".ci/publish", "--rehearse", self.release, env={**os.environ, "IMAGE": IMAGE})
+        self.assertIn(f"helm install ca oci://{IMAGE.lower()}/charts/mintmark", page)
+        self.assertEqual(run("sh", "-c", "sha256sum *", cwd=self.release), before)
+
     def test_both_packages_have_the_same_files(self):
         [rpm] = self.release.glob("*.rpm")
         # After a link's own path comes that of its target.
