@@ -1,7 +1,7 @@
 //! This server's health report, shared with its peers so that `mintmark doctor` can see it from any server.
 //!
 //! The report is updated every two seconds and is purely informational. The issuance monitor adds whether the
-//! server can issue.
+//! server can issue. The same reading of the CPU quota also resizes the work queue.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use mintmark_runtime::work_queue::WorkQueue;
 use mintmark_signer::SealStatus;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -42,6 +43,7 @@ pub struct HealthReporter {
     pub push_streams: PushStreams,
     pub job_failures: JobFailures,
     pub metrics: Metrics,
+    pub work_queue: WorkQueue,
     /// The directory whose free space is reported.
     pub data_dir: PathBuf,
 }
@@ -54,6 +56,9 @@ impl HealthReporter {
         let mut growth = GrowthMeter::default();
         let mut sampler = DiskSampler::default();
         while schedule.next().await {
+            let cores = self.work_queue.fit_to(&self.host.cpu);
+            let cpu_time = self.host.cpu.time_used();
+            self.metrics.cpu.set(cpu_time, cores);
             let audit_growth = growth.read(&self).await;
             let path = self.data_dir.clone();
             let read = move |disk: &dyn Disk| disk.space(&path).unwrap_or_default();

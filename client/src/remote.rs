@@ -28,6 +28,7 @@ use mintmark_runtime::grpc::status::{
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
+use mintmark_runtime::tls::with_operator_priority;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -222,7 +223,7 @@ impl RemoteCluster {
         let tls =
             tls.map_err(|e| Failure::new(code::SETUP_FAILED, "cannot set up TLS").with_cause(&e))?;
         let probes = self.servers.iter().map(|server| {
-            let target = DialTarget::tcp(server.clone(), Some(tls.clone()));
+            let target = DialTarget::tcp(server.clone(), Some(with_operator_priority(tls.clone())));
             let connected = Arc::new(AtomicBool::new(false));
             let noted = Arc::clone(&connected);
             let options = ChannelOptions {

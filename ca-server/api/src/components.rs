@@ -128,6 +128,13 @@ impl Components {
         let node_id = consensus.node_id();
         let metrics = Metrics::default();
         let admission = Admission::new(limits.queue_wait, host.entropy.clone(), metrics.clone());
+        let queue = admission.queue().clone();
+        queue.fit_to(&host.cpu);
+        let stop = tasks.cancellation_token();
+        tasks.spawn("background work", async move {
+            stop.run_until_cancelled(queue.resume_background_work())
+                .await;
+        });
         let shedder = Arc::new(admission.clone());
         let signer = Signer::start(&host, &consensus, vault, upstream, shedder, tasks);
         let issuer = Arc::clone(&signer.issuer);

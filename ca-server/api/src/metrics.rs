@@ -3,6 +3,7 @@
 //! Metric names include the unit, and counters are exported with a `_total` suffix. Labels never contain SPIFFE IDs or
 //! other caller-controlled values.
 
+mod cpu;
 mod external_keys;
 mod issuance;
 mod links;
@@ -31,6 +32,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 
+use self::cpu::CpuMetrics;
 use self::external_keys::ExternalKeyMetrics;
 use self::issuance::IssuanceMetrics;
 use self::links::LinkMetrics;
@@ -118,6 +120,7 @@ pub struct Metrics {
     raft_leader_changes: Counter,
     issuance: IssuanceMetrics,
     links: LinkMetrics,
+    pub cpu: CpuMetrics,
     pub external_keys: ExternalKeyMetrics,
     clock_offset: Gauge<f64, AtomicU64>,
     clock_good: Gauge,
@@ -258,6 +261,7 @@ impl Metrics {
             raft_leader_changes: Counter::default(),
             issuance: IssuanceMetrics::default(),
             links: LinkMetrics::default(),
+            cpu: CpuMetrics::default(),
             external_keys: ExternalKeyMetrics::default(),
             clock_offset: Gauge::default(),
             clock_good: Gauge::default(),
@@ -389,6 +393,7 @@ self.scheduled_backups.register(registry);
                 self.raft_leader_changes.clone(),
             );
             self.links.register(registry);
+            self.cpu.register(registry);
             let help = "Events in the audit log";
             registry.register("audit_leaves", help, self.audit_leaves.clone());
             let help = "Size of the audit log on this server's disk";

@@ -5,6 +5,7 @@
 //! machine would accept it.
 
 pub mod admin_socket_uses;
+mod agent_work;
 pub mod approval;
 mod bundle_size;
 pub mod caller;

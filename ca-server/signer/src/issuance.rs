@@ -192,8 +192,7 @@ impl SvidIssuer {
         consensus.read(|state| entry_count_of_agent(state, agent, now))
     }
 
-    /// Issues X.509-SVIDs, returning one result per request, in order. `slot` is released once the intents have been
-    /// proposed.
+    /// Issues X.509-SVIDs, returning one result per request, in order. `slot` is released once they are signed.
     pub fn issue_x509<'a>(
         &'a self,
         permit: Permit,
@@ -368,7 +367,7 @@ impl SvidIssuer {
             let (indices, prepared): (Vec<usize>, Vec<P>) = ready.into_iter().unzip();
             let committed = self
                 .batcher
-                .commit(actor.clone(), prepared, slot.take())
+                .commit(actor.clone(), prepared, slot.as_mut())
                 .await;
             for (index, outcome) in indices.into_iter().zip(committed) {
                 match outcome {
@@ -634,7 +633,7 @@ fn is_stale(error: &CommitError) -> bool {
 }
 
 /// Yields periodically, so that a large batch does not block other tasks.
-async fn yield_between_svids(index: usize) {
+pub async fn yield_between_svids(index: usize) {
     /// Number of SVIDs between yields, about a millisecond of cryptographic work.
     const PIECE: usize = 16;
     if index % PIECE == PIECE.saturating_sub(1) {

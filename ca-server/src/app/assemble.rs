@@ -315,6 +315,7 @@ fn start_monitoring(server: &Components, config: &Config, tasks: &Tasks) {
         job_failures: server.job_failures.clone(),
         metrics: server.metrics.clone(),
         data_dir: config.data_dir.clone(),
+        work_queue: server.guard.admission.queue().clone(),
     };
     tasks.spawn("health", health.run(stop()));
 }
@@ -430,6 +431,7 @@ fn serve_clients(
         tls,
         metrics: server.metrics.clone(),
         readiness: readiness.clone(),
+        work_queue: server.guard.admission.queue().clone(),
         status_and_log_router: pages,
         bundle_endpoint: bundle_endpoint.transpose()?,
         drain: drain.clone(),

@@ -17,6 +17,7 @@ use mintmark_proto::size_limits::{
     CREDENTIAL_REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, STATEMENT_METHODS,
     STATEMENT_REQUEST_BYTES_MAX,
 };
+use mintmark_proto::urgency::BACKGROUND_WAIT_MAX;
 use mintmark_runtime::drain::DrainWatch;
 use mintmark_runtime::grpc::{
     AnonymousClientLimits, ClosePolicy, ConnectionLimits, GrpcLimits, GrpcServer,
@@ -28,6 +29,7 @@ use mintmark_runtime::network::{Address, Listener, SocketPermissions};
 use mintmark_runtime::readiness::Readiness;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::tls::ServerConfigSource;
+use mintmark_runtime::work_queue::WorkQueue;
 use tonic::service::Routes;
 
 use super::error::StartError;
@@ -48,6 +50,13 @@ const HTTP2_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_BYTES_MAX: usize = 2 * RESPONSE_BYTES_MAX;
 /// The same without a certificate: a statement in each direction.
 const ANONYMOUS_CONNECTION_BYTES_MAX: usize = 2 * STATEMENT_REQUEST_BYTES_MAX;
+/// The unary methods whose requests can be parked, and their deadline.
+const PARKING_METHODS: [&str; 3] = [
+    "/mintmark.agent.v1.Agent/IssueX509",
+    "/mintmark.agent.v1.Agent/IssueJwt",
+    "/mintmark.agent.v1.Agent/ProveIssuance",
+];
+const PARKING_DEADLINE: Duration = BACKGROUND_WAIT_MAX.saturating_add(Duration::from_secs(30));
 
 pub struct Listeners {
     api: Box<dyn Listener>,
@@ -180,6 +189,8 @@ pub struct ServeOptions {
     pub tls: ServerConfigSource,
     pub metrics: Metrics,
     pub readiness: Readiness,
+    /// Orders the handshakes of the API and of the bundle endpoint together with requests.
+    pub work_queue: WorkQueue,
     /// The status page and the public audit log.
     pub status_and_log_router: Router,
     /// Serves the trust bundle to other trust domains.
@@ -196,11 +207,12 @@ impl ClientListeners {
             tls,
             metrics,
             readiness,
+            work_queue,
             status_and_log_router,
             bundle_endpoint,
             drain,
         } = serve_options;
-        let limits = api_limits(&self.limits);
+        let limits = api_limits(&self.limits, work_queue.clone());
         if let Some(reachable) = self.admin.watch_socket_file() {
             let readiness = readiness.clone();
             tasks.spawn(
@@ -224,7 +236,8 @@ impl ClientListeners {
                 server.serve(listener, &own_tasks, drain).await
             });
         }
-        if let Some((server, listener)) = bundle_endpoint.zip(self.federation) {
+        if let Some((mut server, listener)) = bundle_endpoint.zip(self.federation) {
+            server.limits.work_queue = Some(work_queue);
             let (own_tasks, drain) = (tasks.clone(), drain.clone());
             tasks.spawn("bundle endpoint", async move {
                 server.serve(listener, &own_tasks, drain).await;
@@ -243,7 +256,7 @@ impl ClientListeners {
     }
 }
 
-fn api_limits(configured: &ListenerLimits) -> GrpcLimits {
+fn api_limits(configured: &ListenerLimits, work_queue: WorkQueue) -> GrpcLimits {
     let large_methods = STATEMENT_METHODS
         .iter()
         .map(|path| (*path, STATEMENT_REQUEST_BYTES_MAX));
@@ -251,7 +264,9 @@ fn api_limits(configured: &ListenerLimits) -> GrpcLimits {
         max_concurrent_streams: STREAMS_MAX,
         flow_control_window_bytes: HTTP2_WINDOW_BYTES,
         keep_alive_interval: KEEP_ALIVE_INTERVAL,
+        slow_methods: PARKING_METHODS.map(|path| (path, PARKING_DEADLINE)).into(),
         connections: ConnectionLimits {
+            work_queue: Some(work_queue),
             max_connection_age: Some(CONNECTION_AGE),
             max_request_bytes_per_connection: CONNECTION_BYTES_MAX,
             max_bytes_per_anonymous_connection: ANONYMOUS_CONNECTION_BYTES_MAX,

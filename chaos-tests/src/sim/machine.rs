@@ -105,6 +105,7 @@ impl SimMachine {
                 self.0.local_faults.clone(),
             )),
             disk: Arc::new(disk.clone()),
+            cpu: Arc::new(mintmark_runtime::cpu::UnmeteredCpu),
             outbound: Arc::default(),
         }
     }

@@ -17,6 +17,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::grpc::{DialTarget, create_channel};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
+use mintmark_runtime::tls::with_operator_priority;
 use tonic::transport::Channel;
 
 use super::contexts::{ContextName, Contexts, SavedTrust};
@@ -88,7 +89,7 @@ impl BundleStatementRequest<'_> {
     ) -> Result<Result<VerifiedStatement, StatementError>, Failure> {
         let tls = unverified_client_config(Arc::clone(&host.clock))
             .map_err(|e| Failure::new(code::SETUP_FAILED, "cannot set up TLS").with_cause(&e))?;
-        let target = DialTarget::tcp(server.clone(), Some(tls));
+        let target = DialTarget::tcp(server.clone(), Some(with_operator_priority(tls)));
         let channel = create_channel(Arc::clone(&host.network), target, channel_options());
         let entropy = &*host.entropy;
         let (domain, min_position) = (self.trust_domain, self.min_position);

@@ -83,6 +83,8 @@ pub struct GrpcLimits {
     pub keep_alive_timeout: Duration,
     /// Deadline for the start of the response, for calls that do not set their own deadline.
     pub default_deadline: Option<Duration>,
+    /// The paths of the methods that have another default deadline, with the deadline of each.
+    pub slow_methods: Vec<(&'static str, Duration)>,
     /// Maximum size of the request headers, in bytes.
     pub max_header_list_size: u32,
     /// Timeout for receiving a complete request message. It runs from the start of the call for the first message, and
@@ -137,6 +139,7 @@ impl Default for GrpcLimits {
             keep_alive_interval: Duration::from_secs(20),
             keep_alive_timeout: Duration::from_secs(10),
             default_deadline: Some(Duration::from_secs(30)),
+            slow_methods: Vec::new(),
             max_header_list_size: 16 * 1024,
             message_timeout: Duration::from_secs(30),
             flow_control_window_bytes: 1024 * 1024,
@@ -157,6 +160,12 @@ struct ConnectionPolicy {
 }
 
 impl GrpcLimits {
+    fn default_deadline_of(&self, path: &str) -> Option<Duration> {
+        let slow = self.slow_methods.iter().find(|(method, _)| *method == path);
+        slow.map(|(_, deadline)| *deadline)
+            .or(self.default_deadline)
+    }
+
     fn terms(&self, stranger: bool) -> ConnectionPolicy {
         let strangers = &self.anonymous_clients;
         if stranger {
@@ -314,7 +323,7 @@ impl GrpcServer {
 }
 
 /// ALPN name of HTTP/2.
-const ALPN_H2: &[u8] = b"h2";
+pub(crate) const ALPN_H2: &[u8] = b"h2";
 
 /// State shared by all calls on a connection.
 struct Connection {
@@ -404,6 +413,13 @@ impl ListenerContext {
             .timer(self.keep_alive_timer)
             .auto_date_header(false)
             .max_concurrent_streams(terms.max_concurrent_streams)
+            // After a stall, every call may already have been cancelled. The default limit treats 20 of those as an
+            // attack and closes the connection, which costs a handshake, or a Raft peer's link.
+            .max_pending_accept_reset_streams(
+                usize::try_from(terms.max_concurrent_streams)
+                    .ok()
+                    .filter(|_| !is_strangers),
+            )
             .max_header_list_size(terms.max_header_list_size)
             .max_frame_size(authority_header::FRAME_SIZE_MAX)
             .initial_connection_window_size(terms.flow_control_window_bytes)
@@ -496,12 +512,11 @@ impl ListenerContext {
                 messages.max_size = messages.max_size.max(*limit);
             }
         }
-        let begun = CallDeadlines::from_headers(headers, self.limits.default_deadline).and_then(
-            |deadlines| {
-                let call = CallMemoryReservation::begin(&connection.slot, headers, messages, open)?;
-                Ok((deadlines, call))
-            },
-        );
+        let default_deadline = self.limits.default_deadline_of(request.uri().path());
+        let begun = CallDeadlines::from_headers(headers, default_deadline).and_then(|deadlines| {
+            let call = CallMemoryReservation::begin(&connection.slot, headers, messages, open)?;
+            Ok((deadlines, call))
+        });
         let (deadlines, call) = match begun {
             Ok(begun) => begun,
             Err(status) => return Ok(status.into_http()),

@@ -1,4 +1,4 @@
-//! A single value that bundles all sources of nondeterminism: wall-clock time, randomness, network and disk.
+//! A single value that bundles all sources of nondeterminism: wall-clock and CPU time, randomness, network and disk.
 //!
 //! `main` or a simulator passes the host to each component, and no other code in the workspace accesses the machine
 //! directly. Monotonic time comes from `tokio::time`, which can be paused, and tasks are spawned through
@@ -10,6 +10,7 @@ use mintmark_identity::clock::Clock;
 use mintmark_identity::entropy::{Entropy, SystemEntropy};
 
 use crate::boot_instant::OsClock;
+use crate::cpu::{Cpu, OsCpu};
 use crate::disk::{Disk, OsDisk};
 use crate::environment::Environment;
 use crate::http::outbound::OutboundSettings;
@@ -22,6 +23,8 @@ use crate::task::Executor;
 pub struct Host {
     /// Wall time, and time spent in suspend.
     pub clock: Arc<dyn Clock>,
+    /// CPU time and quota.
+    pub cpu: Arc<dyn Cpu>,
     /// Randomness for ids, serials, tokens and jitter.
     pub entropy: Arc<dyn Entropy>,
     /// TCP and Unix connections.
@@ -38,6 +41,7 @@ impl Host {
     pub fn os() -> Self {
         Self {
             clock: Arc::new(OsClock),
+            cpu: Arc::new(OsCpu),
             entropy: Arc::new(SystemEntropy),
             network: Arc::new(OsNetwork),
             disk: Arc::new(OsDisk),

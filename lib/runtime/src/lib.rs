@@ -10,6 +10,7 @@ pub mod boot_instant;
 pub mod caller_log;
 pub mod child;
 pub mod config;
+pub mod cpu;
 pub mod csr;
 pub mod daemon;
 pub mod dial;

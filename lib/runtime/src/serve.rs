@@ -19,6 +19,7 @@ use crate::drain::DrainWatch;
 use crate::network::{BoxStream, ConnectionPeer, Listener, rate_limit_address};
 use crate::sleep::sleep_or_forever;
 use crate::tls::{self, ServerConfigSource};
+use crate::work_queue::{Priority, WorkQueue};
 
 mod admission;
 mod connection_cache;
@@ -108,6 +109,8 @@ pub struct ConnectionLimits {
     pub max_connection_age: Option<Duration>,
     /// Time allowed for requests to finish after a connection reaches its maximum age.
     pub max_connection_age_grace: Duration,
+    /// The queue in which handshakes wait for the CPU. By default, the listener has its own.
+    pub work_queue: Option<WorkQueue>,
 }
 
 const MIB: usize = 1024 * 1024;
@@ -132,6 +135,7 @@ impl Default for ConnectionLimits {
             handshake_timeout: Duration::from_secs(10),
             max_connection_age: None,
             max_connection_age_grace: Duration::from_secs(30),
+            work_queue: None,
         }
     }
 }
@@ -236,11 +240,16 @@ pub(crate) async fn establish_connection(
         let started = tokio::time::Instant::now();
         let hello = tls::read_client_hello(stream, handshake_timeout);
         let mut hello = slot.unless_evicted(hello).await?;
-        // An agent queues at several busy servers, and leaves the others when one has served it.
+        let priority = if tls::claims_operator(&hello) {
+            Priority::OperatorHandshake
+        } else {
+            Priority::Handshake
+        };
+        // A client that has given up must not cost a key exchange.
         let turn = tokio::select! {
             biased;
             error = wait_until_closed(&mut hello.io) => return Err(error.into()),
-            turn = slot.wait_for_handshake_turn() => turn?,
+            turn = slot.wait_for_handshake_turn(priority) => turn?,
         };
         let config = tls::with_default_server_alpn(source(), alpn);
         let remaining = handshake_timeout.saturating_sub(started.elapsed());

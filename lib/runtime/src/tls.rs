@@ -24,6 +24,10 @@ pub mod web;
 /// Label of the exported value (RFC 8446 section 7.5) that binds a message to its connection.
 pub const EXPORTER_LABEL: &[u8] = b"EXPORTER-mintmark-resume";
 
+/// An ALPN name that operators' clients offer, and that no server selects. A server has to order handshakes before it
+/// sees any certificate.
+const OPERATOR_ALPN: &[u8] = b"mintmark-operator";
+
 /// Supplies the server configuration of the next connection.
 pub type ServerConfigSource = Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
 
@@ -77,6 +81,23 @@ pub(crate) async fn read_client_hello(
 ) -> io::Result<StartHandshake<BoxStream>> {
     let acceptor = rustls::server::Acceptor::default();
     within(timeout, LazyConfigAcceptor::new(acceptor, stream)).await
+}
+
+/// Makes a gRPC client ask busy servers for [priority](crate::work_queue::Priority::OperatorHandshake).
+#[must_use]
+pub fn with_operator_priority(mut config: ClientConfig) -> ClientConfig {
+    config.alpn_protocols = vec![crate::grpc::ALPN_H2.to_vec(), OPERATOR_ALPN.to_vec()];
+    config
+}
+
+/// Returns true if the client used [`with_operator_priority`], which anyone can do.
+pub(crate) fn claims_operator(hello: &StartHandshake<BoxStream>) -> bool {
+    let hello = hello.client_hello();
+    hello
+        .alpn()
+        .into_iter()
+        .flatten()
+        .any(|name| name == OPERATOR_ALPN)
 }
 
 /// The second half of [`accept`]. The key exchange and signing happen on the first poll.

@@ -1,8 +1,7 @@
-//! Decides which issuing requests start, wait or are shed.
+//! Gives each request its priority and cost in the server's [`WorkQueue`], which TLS handshakes share.
 //!
-//! A request is admitted before its CSRs are parsed, and holds its slot until its intents are proposed. Commit latency
-//! therefore does not count as load. Signing never has to wait, so admitted work always runs to completion. Operator
-//! commands and the server's own SVID bypass admission.
+//! A request is admitted before any cryptography, and never queues for its signature. Consensus, heartbeats, updates on
+//! open streams, operators' requests and the server's own SVID bypass admission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,23 +10,19 @@ use std::time::Duration;
 use mintmark_access::{Caller, CallerIdentity};
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::urgency::Urgency;
+use mintmark_proto::urgency::{BACKGROUND_WAIT_MAX, Urgency};
 use mintmark_runtime::rate::{Rate, RateLimiter};
-use mintmark_runtime::work_queue::{
-    Priority, WorkQueue, WorkQueueLimits, WorkSlot, worker_threads,
-};
-use mintmark_signer::issuance::batch::{BATCH_INTENTS_MAX, LoadShedder, Overloaded};
+use mintmark_runtime::work_queue::{Priority, QueueWaits, WorkQueue, WorkSlot};
+use mintmark_signer::issuance::batch::{LoadShedder, Overloaded};
 
 use crate::metrics::Metrics;
-use crate::request_limits::RequestLimit;
+use crate::request_limits::{RequestLimit, SVID_BATCH_MAX};
 
-/// Maximum number of in-progress SVIDs per worker thread, equivalent to a few milliseconds of work.
-const SVIDS_PER_THREAD: usize = 128;
-/// Limit across all threads.
-const SVIDS_MAX: usize = 2048;
 /// Cost of an attestation, resumption, token exchange or signed statement, expressed as a number of SVIDs.
 const ENROLMENT_COST: usize = 8;
-/// Rate at which an agent may request urgent SVIDs. Requests beyond this rate get normal priority.
+/// Cost of opening a stream, or of an inclusion proof.
+const LOOKUP_COST: usize = 4;
+/// Rate at which an agent's SVIDs may overtake those of others. Requests beyond this rate get the next lower priority.
 const URGENT_RATE: Rate = Rate {
     burst: 1_000,
     per_second: 10,
@@ -36,6 +31,40 @@ const DISK_FULL: Overloaded = Overloaded {
     cause: "the server's disk is full (see `mintmark help runbooks/full-disk`)",
     retry_after: Duration::from_secs(5),
 };
+
+/// The work that an agent requests with an [`Urgency`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentWork {
+    /// This many SVIDs for workloads.
+    Svids(usize),
+    /// A renewal or re-attestation.
+    OwnSvid,
+    Proof,
+}
+
+/// Whether a request has already passed through the queue.
+#[derive(Debug)]
+pub enum Turn {
+    Pending(Urgency),
+    Granted(WorkSlot),
+}
+
+impl Turn {
+    /// The turn of a request whose protocol has no urgency.
+    pub const NORMAL: Self = Self::Pending(Urgency::Normal);
+}
+
+/// Returns the caller's ID if it is an agent with a current SVID.
+#[must_use]
+pub fn active_agent(caller: &Caller) -> Option<&SpiffeId> {
+    match caller.identity() {
+        CallerIdentity::Svid {
+            agent: Some(Ok(agent)),
+            ..
+        } => Some(&agent.id),
+        _ => None,
+    }
+}
 
 /// Admission control of one server. Clones share it.
 #[derive(Debug, Clone)]
@@ -60,15 +89,11 @@ impl Admission {
     /// `queue_wait` is how long a request may wait under sustained overload.
     #[must_use]
     pub fn new(queue_wait: Duration, entropy: Arc<dyn Entropy>, metrics: Metrics) -> Self {
-        let capacity = SVIDS_PER_THREAD.saturating_mul(worker_threads());
-        let queue = WorkQueue::new(WorkQueueLimits {
-            // A capacity smaller than one full command would keep batches small.
-            capacity: capacity.clamp(BATCH_INTENTS_MAX, SVIDS_MAX),
-            slot_max: SVIDS_PER_THREAD,
-            wait: queue_wait,
-        });
         Self {
-            queue,
+            queue: WorkQueue::new(QueueWaits {
+                request: queue_wait,
+                background: BACKGROUND_WAIT_MAX,
+            }),
             is_disk_full: Arc::default(),
             urgent_claims: Arc::new(RateLimiter::new(URGENT_RATE)),
             entropy,
@@ -81,52 +106,75 @@ impl Admission {
         self.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Admits an agent's request for `count` workload SVIDs.
+    #[must_use]
+    pub const fn queue(&self) -> &WorkQueue {
+        &self.queue
+    }
+
+    /// Returns true if agents are waiting for this server's capacity.
+    #[must_use]
+    pub fn is_backlogged(&self) -> bool {
+        self.queue.is_backlogged()
+    }
+
+    /// Admits an agent's request.
     ///
     /// # Errors
     /// Fails if the request is shed.
-    pub async fn admit_workload_svids(
+    pub async fn admit(
         &self,
         agent: &SpiffeId,
-        urgency: Urgency,
-        count: usize,
+        work: AgentWork,
+        turn: Turn,
     ) -> Result<WorkSlot, Overloaded> {
-        let priority = match urgency {
-            Urgency::Expiring => self.claim_urgency(agent.as_str(), count),
-            Urgency::Normal => Priority::Normal,
-            Urgency::Deferrable | Urgency::Background => Priority::Deferrable,
-        };
-        self.admit(priority, agent.as_str(), count).await
-    }
-
-    /// Admits the renewal of an agent's own SVID, on which all of its workloads depend.
-    ///
-    /// # Errors
-    /// Fails if the request is shed.
-    pub async fn admit_agent_svid(&self, agent: &SpiffeId) -> Result<WorkSlot, Overloaded> {
-        // Use a separate key, so that the agent's workloads cannot consume its queue share or its urgent-request
-        // allowance.
-        let key = format!("own {agent}");
-        let priority = self.claim_urgency(&key, ENROLMENT_COST);
-        self.admit(priority, &key, ENROLMENT_COST).await
-    }
-
-    /// Admits an attestation, a resumption or a token exchange.
-    ///
-    /// # Errors
-    /// Fails if the request is shed.
-    pub async fn admit_enrolment(&self, caller: &Caller) -> Result<WorkSlot, Overloaded> {
-        // Agents that support re-attestation use it to renew their SVID.
-        if let CallerIdentity::Svid {
-            agent: Some(Ok(agent)),
-            ..
-        } = caller.identity()
-        {
-            return self.admit_agent_svid(&agent.id).await;
+        if work != AgentWork::Proof {
+            self.check_disk()?;
         }
-        let key = caller.rate_limit_key();
-        self.admit(Priority::Unauthenticated, &key, ENROLMENT_COST)
-            .await
+        let urgency = match turn {
+            Turn::Pending(urgency) => urgency,
+            Turn::Granted(slot) => return Ok(slot),
+        };
+        let (key, cost) = match work {
+            AgentWork::Svids(count) => (agent.to_string(), count.min(SVID_BATCH_MAX)),
+            // With a separate key, the agent's workloads cannot consume its queue share or its urgent requests.
+            AgentWork::OwnSvid => (format!("own {agent}"), ENROLMENT_COST),
+            AgentWork::Proof => (agent.to_string(), LOOKUP_COST),
+        };
+        let may_overtake = || self.urgent_claims.try_acquire(&key, cost).is_ok();
+        let priority = match urgency {
+            Urgency::Expiring if may_overtake() => Priority::Urgent,
+            Urgency::Expiring | Urgency::Normal => Priority::Normal,
+            Urgency::Deferrable => Priority::Deferrable,
+            // An agent replaces its own SVID last, so agents finish a rotation one by one, which shows its pace.
+            Urgency::Background if work == AgentWork::OwnSvid && may_overtake() => {
+                Priority::BackgroundFollowUp
+            }
+            Urgency::Background => Priority::Background,
+        };
+        self.wait(priority, &key, cost).await
+    }
+
+    /// Admits an attestation, a resumption or a token exchange. `urgency` applies only to an agent that attests again.
+    ///
+    /// # Errors
+    /// Fails if the request is shed.
+    pub async fn admit_enrolment(
+        &self,
+        caller: &Caller,
+        urgency: Urgency,
+    ) -> Result<WorkSlot, Overloaded> {
+        if let Some(agent) = active_agent(caller) {
+            return self
+                .admit(agent, AgentWork::OwnSvid, Turn::Pending(urgency))
+                .await;
+        }
+        self.check_disk()?;
+        self.wait(
+            Priority::Unauthenticated,
+            &caller.rate_limit_key(),
+            ENROLMENT_COST,
+        )
+        .await
     }
 
     /// Admits a request for a signed statement, even on a full disk: a server with more room needs one to join.
@@ -134,32 +182,48 @@ impl Admission {
     /// # Errors
     /// Fails if the request is shed.
     pub async fn admit_statement(&self, caller: &Caller) -> Result<WorkSlot, Overloaded> {
-        let key = caller.rate_limit_key();
-        let admitted = self
-            .queue
-            .admit(Priority::Unauthenticated, &key, ENROLMENT_COST)
-            .await;
-        admitted.map_err(|_| self.shed(ENROLMENT_COST))
+        let priority = match caller.identity() {
+            // Agents need statements promptly to confirm a denial.
+            CallerIdentity::Svid { .. } => Priority::Control,
+            _ => Priority::Unauthenticated,
+        };
+        self.wait(priority, &caller.rate_limit_key(), ENROLMENT_COST)
+            .await
     }
 
-    fn claim_urgency(&self, key: &str, cost: usize) -> Priority {
-        match self.urgent_claims.try_acquire(key, cost) {
-            Ok(()) => Priority::Urgent,
-            Err(_) => Priority::Normal,
+    /// Admits the opening of an agent's stream, without which the agent learns of no withdrawal.
+    ///
+    /// # Errors
+    /// Fails if the request is shed.
+    pub async fn admit_stream(&self, agent: &SpiffeId) -> Result<WorkSlot, Overloaded> {
+        self.wait(Priority::Control, agent.as_str(), LOOKUP_COST)
+            .await
+    }
+
+    fn check_disk(&self) -> Result<(), Overloaded> {
+        if self.is_disk_full.load(Ordering::Relaxed) {
+            return Err(DISK_FULL);
         }
+        Ok(())
     }
 
-    async fn admit(
+    async fn wait(
         &self,
         priority: Priority,
         key: &str,
         cost: usize,
     ) -> Result<WorkSlot, Overloaded> {
-        if self.is_disk_full.load(Ordering::Relaxed) {
-            return Err(DISK_FULL);
-        }
-        let admitted = self.queue.admit(priority, key, cost).await;
-        admitted.map_err(|_| self.shed(cost))
+        self.queue.admit(priority, key, cost).await.map_err(|_| {
+            // Deferring background work is routine in a large fleet, so it is not reported as overload.
+            if priority.is_background() {
+                Overloaded::new(
+                    self.queue
+                        .background_retry_hint(cost, draw_u64(&*self.entropy)),
+                )
+            } else {
+                self.shed(cost)
+            }
+        })
     }
 }
 
@@ -180,7 +244,11 @@ mod tests {
         let agent = SpiffeId::parse("spiffe://example.org/agent").unwrap();
         for is_full in [true, false] {
             admission.set_disk_full(is_full);
-            let slot = admission.admit_workload_svids(&agent, Urgency::Expiring, 1);
+            let slot = admission.admit(
+                &agent,
+                AgentWork::Svids(1),
+                Turn::Pending(Urgency::Expiring),
+            );
             assert_eq!(slot.await.is_err(), is_full);
         }
     }
@@ -192,7 +260,9 @@ mod tests {
         let started = RefCell::new(Vec::new());
         let request = async |name: &'static str, urgency| {
             let agent = SpiffeId::parse(&format!("spiffe://example.org/{name}")).unwrap();
-            let slot = admission.admit_workload_svids(&agent, urgency, 250).await;
+            let slot = admission
+                .admit(&agent, AgentWork::Svids(250), Turn::Pending(urgency))
+                .await;
             started.borrow_mut().push(name);
             tokio::time::sleep(Duration::from_millis(10)).await;
             drop(slot.unwrap());

@@ -12,16 +12,17 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::Audience;
 use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_identity::svid::x509::csr::CsrError;
-use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::rate::RateLimiter;
 use mintmark_runtime::work_queue::WorkSlot;
 use mintmark_signer::issuance::batch::{CommitError, Overloaded};
 use mintmark_signer::issuance::release::{SignedJwt, SignedX509};
 use mintmark_signer::issuance::subject::{ProxiedPod, SvidSubject};
-use mintmark_signer::issuance::{IssueError, JwtRequest, SvidIssuer, X509Request};
+use mintmark_signer::issuance::{
+    IssueError, JwtRequest, SvidIssuer, X509Request, yield_between_svids,
+};
 use thiserror::Error;
 
-use super::admission::Admission;
+use super::admission::{Admission, AgentWork, Turn};
 use super::entry_counts::EntryCounts;
 use crate::metrics::Metrics;
 use crate::request_limits::{
@@ -129,7 +130,7 @@ impl SvidRequestHandler {
     pub async fn issue_x509_by_entry(
         &self,
         permit: Permit,
-        urgency: Urgency,
+        turn: Turn,
         items: impl ExactSizeIterator<Item = (RequestedEntry<'_>, &[u8])>,
     ) -> Result<Vec<Result<SignedX509, SvidRequestError>>, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
@@ -140,12 +141,12 @@ impl SvidRequestHandler {
         // Do this before rate limiting, so that shed requests do not count against the rate limit.
         let slot = self
             .admission
-            .admit_workload_svids(&agent.id, urgency, count);
+            .admit(&agent.id, AgentWork::Svids(count), turn);
         let slot = slot.await?;
         self.take_certificates(&agent, count)?;
         let mut failed: Vec<Option<SvidRequestError>> = Vec::with_capacity(count);
         let mut asks = Vec::with_capacity(count);
-        for (wanted, csr) in items {
+        for (index, (wanted, csr)) in items.enumerate() {
             let ask = wanted.subject(&agent).and_then(|subject| {
                 let csr = VerifiedCsr::verify(csr)?;
                 Ok(X509Request { subject, csr })
@@ -157,7 +158,7 @@ impl SvidRequestHandler {
                 }
                 Err(error) => failed.push(Some(error)),
             }
-            tokio::task::consume_budget().await;
+            yield_between_svids(index).await;
         }
         let outcomes = self.issuer.issue_x509(permit, &asks, Some(slot)).await;
         // A retry hint can only be attached to the status of the whole call.
@@ -183,14 +184,13 @@ impl SvidRequestHandler {
     pub async fn issue_jwt_by_entry(
         &self,
         permit: Permit,
+        turn: Turn,
         requested_entry: RequestedEntry<'_>,
         audience: &[String],
     ) -> Result<SignedJwt, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
         let subject = requested_entry.subject(&agent)?;
-        let slot = self
-            .admission
-            .admit_workload_svids(&agent.id, Urgency::Normal, 1);
+        let slot = self.admission.admit(&agent.id, AgentWork::Svids(1), turn);
         let slot = slot.await?;
         // Tokens have their own buckets, so that they never delay a certificate renewal.
         let key = format!("{} {}", agent.id, requested_entry.entry_id);
@@ -214,7 +214,7 @@ impl SvidRequestHandler {
         let node = &proxied.pod.agent_id;
         let slot = self
             .admission
-            .admit_workload_svids(node, Urgency::Normal, 1);
+            .admit(node, AgentWork::Svids(1), Turn::NORMAL);
         let slot = slot.await?;
         let csr = VerifiedCsr::verify(csr)?;
         let issued = self.issuer.issue_proxied_svid(proxied, csr, Some(slot));
@@ -230,10 +230,14 @@ impl SvidRequestHandler {
     pub async fn renew_agent_svid(
         &self,
         permit: Permit,
+        turn: Turn,
         csr: &[u8],
     ) -> Result<SignedX509, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
-        let slot = self.admission.admit_agent_svid(&agent.id).await?;
+        let slot = self
+            .admission
+            .admit(&agent.id, AgentWork::OwnSvid, turn)
+            .await?;
         self.take_certificates(&agent, 1)?;
         let csr = VerifiedCsr::verify(csr)?;
         let subject = SvidSubject::Agent {

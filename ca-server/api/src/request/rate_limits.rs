@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mintmark_access::{Caller, CallerIdentity};
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::rate::RateLimiter;
 use mintmark_runtime::work_queue::WorkSlot;
 
@@ -107,6 +108,7 @@ impl RequestGuard {
     pub async fn admit_attempt(
         &self,
         caller: &Caller,
+        urgency: Urgency,
     ) -> Result<(WorkSlot, PendingAttempt<'_>), ApiError> {
         let key = match caller.identity() {
             CallerIdentity::Svid { id, .. } => id.to_string(),
@@ -114,7 +116,7 @@ impl RequestGuard {
         };
         let limiter = &*self.limiters.attempts;
         self.limited(RequestLimit::Attempts, limiter.check(&key))?;
-        let slot = self.admission.admit_enrolment(caller).await?;
+        let slot = self.admission.admit_enrolment(caller, urgency).await?;
         // Attempts that were ahead in the queue may have failed meanwhile.
         self.limited(RequestLimit::Attempts, limiter.check(&key))?;
         let attempt = PendingAttempt {
@@ -133,14 +135,19 @@ impl RequestGuard {
         self.take_attempt(&format!("attested {agent}"))
     }
 
-    /// Admits a request for a statement that has to be signed or verified. Authenticated callers are not queued: agents
-    /// need statements promptly to confirm a denial.
+    /// Admits a request for a statement that has to be signed or verified. Operators are not queued.
     ///
     /// # Errors
     /// Fails if the rate limit is exceeded or the request is shed.
     pub async fn admit_statement(&self, caller: &Caller) -> Result<Option<WorkSlot>, ApiError> {
         if let CallerIdentity::Svid { .. } | CallerIdentity::Local = caller.identity() {
-            return self.rate_limit_expensive_query(caller).map(|()| None);
+            self.rate_limit_expensive_query(caller)?;
+            return Ok(match caller.identity() {
+                CallerIdentity::Svid { agent: Some(_), .. } => {
+                    Some(self.admission.admit_statement(caller).await?)
+                }
+                _ => None,
+            });
         }
         let (key, limiter) = (caller.rate_limit_address(), &self.limiters.statements);
         self.limited(RequestLimit::Statements, limiter.check(&key))?;

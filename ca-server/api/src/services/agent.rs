@@ -34,6 +34,7 @@ use self::filter::AgentFilter;
 use self::token::NewJoinToken;
 use super::filter::PageRequest;
 use super::svid::x509_to_wire;
+use crate::issuance::admission::AgentWork;
 use crate::issuance::svid_requests::SvidRequestHandler;
 use crate::request::error::{ApiError, missing_agent_error};
 use crate::request::{RequestGuard, parse_idempotency_key};
@@ -161,7 +162,10 @@ impl wire::agent_server::Agent for AgentService {
         &self,
         request: Request<wire::RenewAgentRequest>,
     ) -> Result<Response<wire::RenewAgentResponse>, Status> {
-        let (_, permit) = self.guard.authorize(&request, Action::RenewAgent).await?;
+        let (_, permit, turn) = self
+            .guard
+            .authorize_work(&request, Action::RenewAgent, AgentWork::OwnSvid)
+            .await?;
         let params = request.into_inner().params;
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
         // There is no grace period, because SPIRE agents re-attest automatically and treat this error as a client-side
@@ -169,7 +173,9 @@ impl wire::agent_server::Agent for AgentService {
         self.guard
             .check_may_renew_without_attesting(&agent.id, Duration::ZERO)?;
         let params = params.ok_or_else(|| ApiError::invalid("params", "is missing"))?;
-        let asked = self.svid_requests.renew_agent_svid(permit, &params.csr);
+        let asked = self
+            .svid_requests
+            .renew_agent_svid(permit, turn, &params.csr);
         let svid = Some(x509_to_wire(
             self.guard.record_issuance(SvidKind::X509, asked).await?,
         ));

@@ -21,6 +21,7 @@ use mintmark_proto::key_binding::is_binding_method;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, Refusal, command};
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::types::AttestationData;
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_runtime::work_queue::WorkSlot;
@@ -33,6 +34,7 @@ use tonic::{Request, Status, Streaming};
 
 use super::agent::AgentService;
 use super::svid::x509_to_wire;
+use crate::issuance::admission::{AgentWork, Turn};
 use crate::request::audit_subject_if_agent_known;
 use crate::request::caller::verified_svid;
 use crate::request::error::ApiError;
@@ -44,6 +46,9 @@ const PAYLOAD_MAX: usize = 64 * 1024;
 const ROUNDS_MAX: usize = 8;
 /// For everything that a node shows, with all that is asked to confirm it.
 const EXCHANGE_MAX: Duration = Duration::from_secs(15);
+/// How long a background attestation keeps its slot. Most of its cost follows the challenge, but a node that never
+/// responds must not hold up the others.
+const BACKGROUND_HOLD_MAX: Duration = Duration::from_secs(1);
 
 impl AgentService {
     /// Answers one call of `AttestAgent`.
@@ -54,12 +59,9 @@ impl AgentService {
         self,
         request: Request<Streaming<wire::AttestAgentRequest>>,
     ) -> Result<BoxStream<wire::AttestAgentResponse>, Status> {
-        let (caller, permit) = self.guard.authorize(&request, Action::AttestAgent).await?;
-        let connection = request.extensions().get::<ConnectionInfo>();
-        let now = self.guard.host.clock.now();
-        let presented = verified_svid(connection, &self.guard.consensus, now);
-        let presented = presented.map(|svid| spki_sha256(&svid.public_key_spki));
-        let mut messages = request.into_inner();
+        let (metadata, extensions, mut messages) = request.into_parts();
+        let head = Request::from_parts(metadata, extensions, ());
+        let (caller, _) = self.guard.authorize(&head, Action::AttestAgent).await?;
         Ok(Box::pin(async_stream::try_stream! {
             let first = messages.next().await.transpose()?;
             let params = match first.and_then(|message| message.step) {
@@ -67,7 +69,7 @@ impl AgentService {
                 _ => Err(ApiError::invalid("params", "are required in the first message"))?,
             };
             let (mut node, mut challenges) = StreamedNode::new(Box::pin(messages), caller.rate_limit_address());
-            let mut attesting = Box::pin(self.attest_node(&caller, permit, presented, params, &mut node));
+            let mut attesting = Box::pin(self.attest_in_turn(&head, params, &mut node));
             let attested = loop {
                 let asked = tokio::select! {
                     Some(challenge) = challenges.recv() => challenge,
@@ -84,15 +86,48 @@ impl AgentService {
         }))
     }
 
+    /// Attests a node, after parking the request if it is an agent's background renewal.
+    async fn attest_in_turn(
+        &self,
+        head: &Request<()>,
+        params: wire::attest_agent_request::Params,
+        node: &mut StreamedNode,
+    ) -> Result<(SignedX509, bool), ApiError> {
+        let guard = &self.guard;
+        let (caller, permit, turn) = guard
+            .authorize_work(head, Action::AttestAgent, AgentWork::OwnSvid)
+            .await?;
+        let connection = head.extensions().get::<ConnectionInfo>();
+        let presented = verified_svid(connection, &guard.consensus, guard.host.clock.now())
+            .map(|svid| spki_sha256(&svid.public_key_spki));
+        let urgency = match turn {
+            Turn::Pending(urgency) => urgency,
+            Turn::Granted(_) => Urgency::Normal,
+        };
+        // Boxed, so that a parked request does not reserve its memory.
+        let mut attesting =
+            Box::pin(self.attest_node(&caller, permit, urgency, presented, params, node));
+        if let Turn::Granted(mut slot) = turn {
+            slot.yield_cpu().await;
+            if let Ok(attested) = tokio::time::timeout(BACKGROUND_HOLD_MAX, &mut attesting).await {
+                return attested;
+            }
+        }
+        attesting.await
+    }
+
     async fn attest_node(
         &self,
         caller: &Caller,
         permit: Permit,
+        urgency: Urgency,
         presented_key: Option<[u8; 32]>,
         params: wire::attest_agent_request::Params,
         node: &mut StreamedNode,
     ) -> Result<(SignedX509, bool), ApiError> {
-        let (slot, mut attempt) = self.admit_attestation(caller, params.data.as_ref()).await?;
+        let (slot, mut attempt) = self
+            .admit_attestation(caller, urgency, params.data.as_ref())
+            .await?;
         let data = params
             .data
             .ok_or_else(|| ApiError::invalid("params.data", "is missing"))?;
@@ -148,11 +183,12 @@ impl AgentService {
     async fn admit_attestation(
         &self,
         caller: &Caller,
+        urgency: Urgency,
         data: Option<&AttestationData>,
     ) -> Result<(WorkSlot, Option<PendingAttempt<'_>>), ApiError> {
         let guard = &self.guard;
         if data.is_some_and(|data| data.r#type != join_token::METHOD) {
-            let (slot, attempt) = guard.admit_attempt(caller).await?;
+            let (slot, attempt) = guard.admit_attempt(caller, urgency).await?;
             return Ok((slot, Some(attempt)));
         }
         let token = data.and_then(|data| join_token::hash_if_join_token(&data.payload));
@@ -161,7 +197,10 @@ impl AgentService {
             consensus.read(|state| state.join_token_by_hash(token).is_some())
         });
         guard.rate_limit_anonymous_attempt(caller, token.map(hex::encode).as_deref())?;
-        Ok((guard.admission.admit_enrolment(caller).await?, None))
+        Ok((
+            guard.admission.admit_enrolment(caller, urgency).await?,
+            None,
+        ))
     }
 
     /// Counts a rejection against the caller's address if anyone could have presented the evidence. A TPM can be made up

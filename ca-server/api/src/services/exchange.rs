@@ -24,6 +24,7 @@ use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{
     ExchangeToken, PutTokenIssuer, RemoveTokenIssuer, command,
 };
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_signer::issuance::IssueError;
@@ -178,7 +179,11 @@ impl ExchangeService {
             return Err(ApiError::TooLarge { item_name, limit });
         }
         self.guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
-        let slot = self.guard.admission.admit_enrolment(caller).await?;
+        let slot = self
+            .guard
+            .admission
+            .admit_enrolment(caller, Urgency::Normal)
+            .await?;
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         slot.release_after_yield().await;
         let evidence = self.verify(caller, &request.token).await?;

@@ -14,6 +14,7 @@ use mintmark_proto::istio::auth::istio_certificate_service_server::{
 };
 use mintmark_proto::istio::auth::{IstioCertificateRequest, IstioCertificateResponse};
 use mintmark_proto::mintmark::raft::v1::Refusal;
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_runtime::request_log::{RequestLog, with_request_log};
 use mintmark_state::FORMAT_MESH_PROXIES;
@@ -56,7 +57,7 @@ impl IstioService {
         let parsed = ProxyRequest::parse(header, request.get_ref())?;
         guard.check_fresh()?;
         guard.check_cluster_format(FORMAT_MESH_PROXIES)?;
-        let (slot, attempt) = guard.admit_attempt(&caller).await?;
+        let (slot, attempt) = guard.admit_attempt(&caller, Urgency::Normal).await?;
         // Waiting for Kubernetes puts no load on this server.
         drop(slot);
         let address = caller.rate_limit_address();

@@ -20,7 +20,6 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::header::HEARTBEAT_INTERVAL_HEADER;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_runtime::task::Tasks;
@@ -33,6 +32,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::Span;
 
 use self::resume::ResumeNonces;
+use crate::issuance::admission::AgentWork;
 use crate::issuance::svid_requests::{RequestedEntry, SvidRequestHandler};
 use crate::request::RequestGuard;
 use crate::request::error::{ApiError, missing_agent_error};
@@ -168,9 +168,15 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         &self,
         request: Request<wire::IssueX509Request>,
     ) -> Result<Response<wire::IssueX509Response>, Status> {
-        let (_, permit) = self.guard.authorize(&request, Action::IssueX509).await?;
-        let urgency = request.metadata().get(URGENCY_HEADER);
-        let urgency = Urgency::from_header(urgency.map(|value| value.as_bytes()));
+        let work = if request.get_ref().agent_csr.is_empty() {
+            AgentWork::Svids(request.get_ref().items.len())
+        } else {
+            AgentWork::OwnSvid
+        };
+        let (_, permit, turn) = self
+            .guard
+            .authorize_work(&request, Action::IssueX509, work)
+            .await?;
         let request = request.get_ref();
         if !request.agent_csr.is_empty() {
             if !request.items.is_empty() {
@@ -183,7 +189,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             self.check_may_renew_without_attesting(&agent.id)?;
             let asked = self
                 .svid_requests
-                .renew_agent_svid(permit, &request.agent_csr);
+                .renew_agent_svid(permit, turn, &request.agent_csr);
             let renewed = self.guard.record_issuance(SvidKind::X509, asked).await;
             let about = |_| Span::current();
             return Ok(Response::new(wire::IssueX509Response {
@@ -195,9 +201,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             let wanted = wanted(&one.entry_id, one.entry_revision);
             (wanted, one.csr.as_slice())
         });
-        let asked = self
-            .svid_requests
-            .issue_x509_by_entry(permit, urgency, items);
+        let asked = self.svid_requests.issue_x509_by_entry(permit, turn, items);
         let outcomes = self.guard.record_batch_issuance(asked).await?;
         let about =
             |index: usize| self.about(request.items.get(index).map(|one| one.entry_id.as_str()));
@@ -211,7 +215,10 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         &self,
         request: Request<wire::IssueJwtRequest>,
     ) -> Result<Response<wire::IssueJwtResponse>, Status> {
-        let (_, permit) = self.guard.authorize(&request, Action::IssueJwt).await?;
+        let (_, permit, turn) = self
+            .guard
+            .authorize_work(&request, Action::IssueJwt, AgentWork::Svids(1))
+            .await?;
         let request = request.get_ref();
         if !request.on_behalf_of.is_empty() {
             self.guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
@@ -222,7 +229,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         };
         let asked = self
             .svid_requests
-            .issue_jwt_by_entry(permit, wanted, &request.audience);
+            .issue_jwt_by_entry(permit, turn, wanted, &request.audience);
         let signed = self.guard.record_issuance(SvidKind::Jwt, asked).await;
         let about = || self.about(Some(&request.entry_id));
         let signed = signed.map_err(|error| about().in_scope(|| Status::from(error)))?;
@@ -238,9 +245,9 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         &self,
         request: Request<wire::ProveIssuanceRequest>,
     ) -> Result<Response<wire::ProveIssuanceResponse>, Status> {
-        let (_, permit) = self
+        let (_, permit, turn) = self
             .guard
-            .authorize(&request, Action::ProveIssuance)
+            .authorize_work(&request, Action::ProveIssuance, AgentWork::Proof)
             .await?;
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
         let position = request.into_inner().leaf.unwrap_or_default();
@@ -261,7 +268,15 @@ impl wire::agent_server::Agent for MintmarkAgentService {
                 size,
             })?;
         }
-        let proof = self.published_log.prove_leaf(position.leaf_index).await;
+        let slot = self
+            .guard
+            .admission
+            .admit(&agent.id, AgentWork::Proof, turn)
+            .await
+            .map_err(ApiError::from)?;
+        // The proof may wait for the archive, which must not hold up issuance.
+        let proving = self.published_log.prove_leaf(position.leaf_index);
+        let (proof, ()) = futures_util::future::join(proving, slot.release_after_yield()).await;
         let proof = proof.map_err(|error| match error {
             TileError::NotCheckpointed { .. } | TileError::NotRecorded => {
                 ApiError::NotReady("no checkpoint covers this audit event yet")

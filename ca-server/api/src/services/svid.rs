@@ -15,13 +15,13 @@ use mintmark_proto::convert::svid::{JwtSvidRecord, X509SvidRecord};
 use mintmark_proto::mintmark::approval::v1::MintSvid;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::spire::{svid as wire, types};
-use mintmark_proto::urgency::Urgency;
 use mintmark_queries::certificate_names::active_name_rules;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_signer::issuance::release::{SignedJwt, SignedX509};
 use mintmark_signer::issuance::subject::SvidSubject;
 use tonic::{Request, Response, Status};
 
+use crate::issuance::admission::Turn;
 use crate::issuance::svid_requests::{RequestedEntry, SvidRequestHandler};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -134,7 +134,7 @@ impl wire::svid_server::Svid for SvidService {
         let items = items.map(|one| (wanted(&one.entry_id), one.csr.as_slice()));
         let asked = self
             .svid_requests
-            .issue_x509_by_entry(permit, Urgency::Normal, items);
+            .issue_x509_by_entry(permit, Turn::NORMAL, items);
         let outcomes = self.guard.record_batch_issuance(asked).await?;
         let results = outcomes
             .into_iter()
@@ -162,9 +162,9 @@ impl wire::svid_server::Svid for SvidService {
         let (_, permit) = self.guard.authorize(&request, Action::NewJwtSvid).await?;
         let request = request.get_ref();
         let wanted = wanted(&request.entry_id);
-        let asked = self
-            .svid_requests
-            .issue_jwt_by_entry(permit, wanted, &request.audience);
+        let asked =
+            self.svid_requests
+                .issue_jwt_by_entry(permit, Turn::NORMAL, wanted, &request.audience);
         let svid = Some(jwt_to_wire(
             self.guard.record_issuance(SvidKind::Jwt, asked).await?,
         ));

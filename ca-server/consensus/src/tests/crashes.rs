@@ -414,6 +414,7 @@ async fn start(disk: &SimDisk, seed: u64) -> Result<Member, OpenError> {
         entropy: Arc::new(SeededEntropy::new(seed)),
         network: Arc::new(MemoryNetwork::new()),
         disk: Arc::new(disk.clone()),
+        cpu: Arc::new(mintmark_runtime::cpu::UnmeteredCpu),
         outbound: Arc::default(),
     };
     let config = RaftConfig {

@@ -335,6 +335,7 @@ impl Cluster {
                 slept: Arc::clone(&self.slept),
             }),
             entropy: Arc::new(SeededEntropy::new(self.starts * 1000 + node)),
+            cpu: Arc::new(mintmark_runtime::cpu::UnmeteredCpu),
             outbound: Arc::default(),
             network: Arc::new(CutNetwork {
                 own: node,

@@ -2,15 +2,15 @@
 //!
 //! A `Committed` is created only in this module, after this server has applied the command that accepted the intent. It
 //! is not `Clone` and is never stored. Intents are only held back for batching while an earlier command is being
-//! committed, or on a busy leader ([`GroupCommit`]). `mintmark_state` decides whether an intent is accepted, and
-//! `release` signs the SVID.
+//! committed, on a busy leader ([`GroupCommit`]), or if nobody waits for them. `mintmark_state` decides whether an intent
+//! is accepted, and `release` signs the SVID.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture, join};
 use futures_util::stream::FuturesUnordered;
 use mintmark_consensus::{Consensus, GroupCommit, ProposeError, RaftRole};
 use mintmark_identity::clock::{Clock, Timestamp};
@@ -21,7 +21,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_runtime::boot_instant::BootInstant;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
-use mintmark_runtime::work_queue::WorkSlot;
+use mintmark_runtime::work_queue::{UNFINISHED_MAX, WorkSlot};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -51,7 +51,11 @@ const IN_FLIGHT_INTENTS_MAX: usize = 4096;
 const IN_FLIGHT_COMMANDS_MAX: usize = 128;
 /// Maximum number of requests waiting to be batched. This exceeds the admission control limit, so that there is always
 /// room for operator requests.
-const QUEUE_MAX: usize = 4096;
+const QUEUE_MAX: usize = UNFINISHED_MAX + 1024;
+/// How long background intents wait for others to share their commit. This is part of [`INTENT_WAIT_MAX`].
+const BACKGROUND_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The delay also takes at most this fraction of an SVID's lifetime.
+const BACKGROUND_DELAY_DIVISOR: u32 = 64;
 
 /// The request was shed. Nothing was issued or logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -155,8 +159,8 @@ struct IntentGroup {
     actor: Option<Actor>,
     intents: Vec<Intent>,
     queued_at: Instant,
-    /// Released when the group is proposed, so that a full pipeline applies backpressure to admission control.
-    slot: Option<WorkSlot>,
+    /// Later than `queued_at` only for background work.
+    due_at: Instant,
     reply: oneshot::Sender<Result<IntentGroupResult, CommitError>>,
 }
 
@@ -229,13 +233,30 @@ impl IntentBatcher {
         &self,
         actor: Option<Actor>,
         prepared: Vec<P>,
-        slot: Option<WorkSlot>,
+        slot: Option<&mut WorkSlot>,
+    ) -> Vec<Result<Committed<P>, CommitError>> {
+        let is_background = slot.as_deref().is_some_and(WorkSlot::is_background);
+        let committing = self.commit_supported(actor, prepared, is_background);
+        join(
+            committing,
+            OptionFuture::from(slot.map(WorkSlot::yield_cpu)),
+        )
+        .await
+        .0
+    }
+
+    /// Commits the intents that the cluster's format supports, and refuses the others.
+    async fn commit_supported<P: PreparedSvid>(
+        &self,
+        actor: Option<Actor>,
+        prepared: Vec<P>,
+        is_background: bool,
     ) -> Vec<Result<Committed<P>, CommitError>> {
         let format_of = |one: &P| intent_format(one.intent());
         let needed = prepared.iter().map(format_of).max().unwrap_or(FORMAT_FIRST);
         let checked = self.consensus.require_format(needed).await;
         let refusal = match checked {
-            Ok(()) => return self.enqueue(actor, prepared, slot).await,
+            Ok(()) => return self.enqueue(actor, prepared, is_background).await,
             Err(ProposeError::Format(refusal)) => CommitError::Refused {
                 kind: Refusal::Format,
                 detail: refusal.to_string(),
@@ -248,7 +269,10 @@ impl IntentBatcher {
         let is_allowed = |one: &P| format_of(one) <= format;
         let verdicts: Vec<bool> = prepared.iter().map(is_allowed).collect();
         let allowed = prepared.into_iter().filter(is_allowed).collect();
-        let mut outcomes = self.enqueue(actor, allowed, slot).await.into_iter();
+        let mut outcomes = self
+            .enqueue(actor, allowed, is_background)
+            .await
+            .into_iter();
         let outcome = |is_allowed: bool| {
             if is_allowed {
                 outcomes.next()
@@ -263,7 +287,7 @@ impl IntentBatcher {
         &self,
         actor: Option<Actor>,
         prepared: Vec<P>,
-        mut slot: Option<WorkSlot>,
+        is_background: bool,
     ) -> Vec<Result<Committed<P>, CommitError>> {
         let mut prepared = VecDeque::from(prepared);
         let mut waiting = Vec::new();
@@ -271,13 +295,19 @@ impl IntentBatcher {
             let part: Vec<P> = prepared
                 .drain(..prepared.len().min(BATCH_INTENTS_MAX))
                 .collect();
-            let intents = part.iter().map(|one| one.intent().clone()).collect();
+            let intents: Vec<Intent> = part.iter().map(|one| one.intent().clone()).collect();
+            let queued_at = Instant::now();
+            let delay = if is_background {
+                background_delay(&intents)
+            } else {
+                Duration::ZERO
+            };
             let (reply, result) = oneshot::channel();
             let job = IntentGroup {
                 actor: actor.clone(),
                 intents,
-                queued_at: Instant::now(),
-                slot: slot.take_if(|_| prepared.is_empty()),
+                queued_at,
+                due_at: queued_at + delay,
                 reply,
             };
             let sent = self.queue.try_send(job).map_err(|error| match error {
@@ -298,6 +328,18 @@ impl IntentBatcher {
         }
         outcomes
     }
+}
+
+fn background_delay(intents: &[Intent]) -> Duration {
+    let delay_of = |intent: &Intent| {
+        let issued_at =
+            Timestamp::from_unix_millis(intent.not_before_ms).saturating_add(SVID_BACKDATE);
+        Timestamp::from_unix_millis(intent.not_after_ms).since(issued_at) / BACKGROUND_DELAY_DIVISOR
+    };
+    intents
+        .iter()
+        .map(delay_of)
+        .fold(BACKGROUND_DELAY_MAX, Duration::min)
 }
 
 /// Pairs each prepared SVID with the result of its intent.
@@ -422,7 +464,7 @@ impl BatchWorker {
                 Some(oldest) if !self.pipeline.has_room() => {
                     Some(oldest.queued_at + INTENT_WAIT_MAX)
                 }
-                Some(_) => match self.pipeline.next_due().or_else(|| self.hold_for_group()) {
+                Some(_) => match self.next_due() {
                     Some(due) if !is_full && due > Instant::now() => Some(due),
                     _ => {
                         self.propose_pending().await;
@@ -456,21 +498,21 @@ impl BatchWorker {
         while self.pipeline.running.next().await.is_some() {}
     }
 
-    /// Returns until when to wait for more callers although the pipeline is empty.
-    fn hold_for_group(&mut self) -> Option<Instant> {
+    /// Returns until when to wait for more intents. Background intents join any command that is proposed before then.
+    fn next_due(&self) -> Option<Instant> {
+        let spaced = self.pipeline.next_due();
         if self.pending_intents() >= GroupCommit::FULL_SIZE {
-            return None;
+            return spaced;
         }
+        let earliest = self.pending.iter().map(|job| job.due_at).min();
+        spaced.or_else(|| self.hold_for_group()).max(earliest)
+    }
+
+    /// Returns until when to wait for more callers although the pipeline is empty.
+    fn hold_for_group(&self) -> Option<Instant> {
         let due = self.pipeline.group.hold_until(self.pending.len())?;
         // A follower's command waits in the leader's queue instead.
-        if self.consensus.role() != RaftRole::Leader {
-            return None;
-        }
-        // The expected callers may be waiting for these slots.
-        for job in &mut self.pending {
-            job.slot = None;
-        }
-        Some(due)
+        (self.consensus.role() == RaftRole::Leader).then_some(due)
     }
 
     fn pending_intents(&self) -> usize {
@@ -513,12 +555,11 @@ impl BatchWorker {
         }
         self.drop_stale();
         while !self.pending.is_empty() && self.pipeline.has_room() {
-            let mut batch = next_batch(&mut self.pending);
+            let batch = next_batch(&mut self.pending);
             let actor = batch.first().and_then(|job| job.actor.clone());
             let mut intents = Vec::new();
-            for job in &mut batch {
+            for job in &batch {
                 intents.extend_from_slice(&job.intents);
-                job.slot = None;
             }
             let sent = intents.len();
             let proposal = (self.propose)(IssueBatch { intents }, actor);

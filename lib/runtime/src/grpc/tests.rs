@@ -25,6 +25,7 @@ use crate::tls::test_ca::TestCa;
 mod http1;
 mod limits;
 mod local_clients;
+mod overload;
 
 /// Returns the handler's connection information in the response headers.
 async fn who(info: axum::Extension<ConnectionInfo>) -> Response<axum::body::Body> {

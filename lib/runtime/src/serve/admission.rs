@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use mintmark_identity::svid::x509::Certificate;
 use parking_lot::{Mutex, MutexGuard};
 use rustls_pki_types::CertificateDer;
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 
 use super::{ConnectionLimits, EstablishError, ListenerMetrics};
 use crate::network::{ConnectionPeer, rate_limit_address};
-use crate::work_queue::{Priority, WorkQueue, WorkQueueLimits, WorkSlot, worker_threads};
+use crate::work_queue::{Priority, QueueWaits, Shed, WorkQueue, WorkSlot};
 
 /// Grace period during which a TLS handshake cannot be evicted. It allows for two round trips to the other side of the
 /// world.
@@ -26,11 +27,8 @@ const HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 /// Interval between eviction checks after the grace period.
 const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Number of handshakes that each worker thread starts before it returns to serving established connections.
-const HANDSHAKES_PER_THREAD: usize = 16;
-/// How long a handshake may wait for CPU time under sustained load. During a burst, it may wait three times as long,
-/// which is still less than the 5 s after which the CLI and older agents give up.
-const HANDSHAKE_QUEUE_WAIT: Duration = Duration::from_millis(1_400);
+/// The cost of a handshake in a [`WorkQueue`].
+const HANDSHAKE_COST: usize = 8;
 /// How long a client without a certificate may wait for a free slot after its handshake. Closing the connection
 /// immediately would waste the handshake.
 const ANONYMOUS_WAIT: Duration = Duration::from_secs(5);
@@ -198,7 +196,7 @@ struct Inner {
     limits: ConnectionLimits,
     metrics: ListenerMetrics,
     ledger: Mutex<QuotaLedger>,
-    handshakes: WorkQueue,
+    work_queue: WorkQueue,
 }
 
 #[derive(Default)]
@@ -275,11 +273,10 @@ impl ConnectionAdmission {
             limits: limits.clone(),
             metrics,
             ledger: Mutex::default(),
-            handshakes: WorkQueue::new(WorkQueueLimits {
-                capacity: HANDSHAKES_PER_THREAD.saturating_mul(worker_threads()),
-                slot_max: 1,
-                wait: HANDSHAKE_QUEUE_WAIT,
-            }),
+            work_queue: limits
+                .work_queue
+                .clone()
+                .unwrap_or_else(|| WorkQueue::new(QueueWaits::default())),
         }))
     }
 
@@ -337,13 +334,25 @@ pub(crate) struct ConnectionSlot {
 
 impl ConnectionSlot {
     /// Waits until CPU capacity is available for this handshake. Addresses are served round-robin.
-    pub(super) async fn wait_for_handshake_turn(&self) -> Result<WorkSlot, EstablishError> {
+    pub(super) async fn wait_for_handshake_turn(
+        &self,
+        priority: Priority,
+    ) -> Result<WorkSlot, EstablishError> {
         let from = match self.peer_identity {
             PeerIdentity::Newcomer(from) => from.to_string(),
             _ => String::new(),
         };
-        let handshakes = &self.admission.0.handshakes;
-        let turn = handshakes.admit(Priority::Normal, &from, 1).await;
+        let admitted = self
+            .admission
+            .0
+            .work_queue
+            .admit(priority, &from, HANDSHAKE_COST);
+        // If waiting handshakes filled the quota, an operator would be refused before its hello is read.
+        let turn = if priority == Priority::Handshake && self.is_crowded() {
+            admitted.now_or_never().unwrap_or(Err(Shed))
+        } else {
+            admitted.await
+        };
         turn.map_err(|_| {
             self.metrics().count_refused_connection("overload");
             EstablishError::QuotaExceeded

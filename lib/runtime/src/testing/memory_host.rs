@@ -70,6 +70,7 @@ impl MemoryHost {
             entropy: self.entropy.clone(),
             network: Arc::new(self.network.clone()),
             disk: Arc::new(self.disk.clone()),
+            cpu: Arc::new(crate::cpu::UnmeteredCpu),
             outbound: Arc::default(),
         }
     }

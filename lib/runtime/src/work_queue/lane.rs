@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+
+use super::Load;
 
 #[derive(Debug)]
 pub(super) struct Waiter {
     pub(super) cost: usize,
     /// The share of the queue's capacity that this work uses.
-    pub(super) size: usize,
+    pub(super) load: Load,
     pub(super) start: oneshot::Sender<Instant>,
 }
 
@@ -20,6 +23,10 @@ pub(super) struct Lane {
     /// Only callers that have a waiter.
     callers: BTreeMap<Arc<str>, CallerQueue>,
     last_turn: u64,
+    len: usize,
+    cost: usize,
+    /// When the lane last became non-empty.
+    congested_since: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -33,12 +40,36 @@ impl Lane {
         self.callers.is_empty()
     }
 
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) const fn cost(&self) -> usize {
+        self.cost
+    }
+
+    pub(super) fn congested_for(&self) -> Duration {
+        self.congested_since
+            .map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    const fn record_departure(&mut self, waiter: &Waiter) {
+        self.len -= 1;
+        self.cost -= waiter.cost;
+        if self.len == 0 {
+            self.congested_since = None;
+        }
+    }
+
     pub(super) fn contains(&self, caller: &str) -> bool {
         self.callers.contains_key(caller)
     }
 
     /// Adds a waiter. IDs must increase.
     pub(super) fn push(&mut self, caller: &Arc<str>, id: u64, waiter: Waiter) {
+        self.len += 1;
+        self.cost += waiter.cost;
+        self.congested_since.get_or_insert_with(Instant::now);
         match self.callers.get_mut(caller) {
             Some(queue) => drop(queue.waiters.insert(id, waiter)),
             None => self.append(Arc::clone(caller), BTreeMap::from([(id, waiter)])),
@@ -59,6 +90,7 @@ impl Lane {
         if !waiters.is_empty() {
             self.append(caller, waiters);
         }
+        self.record_departure(&waiter);
         Some(waiter)
     }
 
@@ -67,11 +99,14 @@ impl Lane {
         let Some(queue) = self.callers.get_mut(caller) else {
             return false;
         };
-        let was_there = queue.waiters.remove(&id).is_some();
+        let Some(waiter) = queue.waiters.remove(&id) else {
+            return false;
+        };
         if queue.waiters.is_empty() {
             self.turns.remove(&queue.turn);
             self.callers.remove(caller);
         }
-        was_there
+        self.record_departure(&waiter);
+        true
     }
 }

@@ -9,15 +9,20 @@ use tokio::time::sleep;
 
 use super::*;
 
+mod quota;
+
 const WAIT: Duration = Duration::from_millis(800);
 const MS: Duration = Duration::from_millis(1);
 
-fn queue(capacity: usize) -> WorkQueue {
-    WorkQueue::new(WorkQueueLimits {
-        capacity,
-        slot_max: capacity,
-        wait: WAIT,
-    })
+const WAITS: QueueWaits = QueueWaits {
+    request: WAIT,
+    background: Duration::from_secs(120),
+};
+
+fn queue(running: usize) -> WorkQueue {
+    let queue = WorkQueue::new(WAITS);
+    queue.lock().limit.running = running;
+    queue
 }
 
 async fn run_all(work: impl IntoIterator<Item = impl Future<Output = ()>>) {
@@ -41,22 +46,38 @@ async fn order(work: Vec<(Priority, &'static str)>) -> Vec<&'static str> {
 
 #[tokio::test(start_paused = true)]
 async fn urgent_work_goes_first_and_callers_take_turns() {
-    let mut work = vec![(Priority::Deferrable, "routine")];
+    let mut work = vec![
+        (Priority::Background, "rotation"),
+        (Priority::BackgroundFollowUp, "own"),
+        (Priority::Deferrable, "routine"),
+    ];
     work.extend([(Priority::Normal, "greedy"); 3]);
     work.extend([(Priority::Normal, "modest"), (Priority::Urgent, "expiring")]);
+    work.extend([
+        (Priority::Control, "stream"),
+        (Priority::OperatorHandshake, "operator"),
+    ]);
     let expected = [
-        "expiring", "greedy", "modest", "greedy", "greedy", "routine",
+        "operator", "stream", "expiring", "greedy", "modest", "greedy", "greedy", "routine", "own",
+        "rotation",
     ];
     assert_eq!(order(work).await, expected);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_unauthenticated_flood_gets_a_quarter() {
-    let mut work = vec![(Priority::Unauthenticated, "flood"); 500];
-    work.extend([(Priority::Deferrable, "agent"); 500]);
-    let order = order(work).await;
-    let flood = order.iter().take(400).filter(|caller| **caller == "flood");
-    assert_eq!(flood.count(), 100);
+    for (flood, other) in [
+        (Priority::Unauthenticated, Priority::Deferrable),
+        (Priority::Handshake, Priority::Urgent),
+        (Priority::Handshake, Priority::Unauthenticated),
+        (Priority::OperatorHandshake, Priority::Normal),
+    ] {
+        let mut work = vec![(flood, "flood"); 500];
+        work.extend([(other, "agent"); 500]);
+        let order = order(work).await;
+        let flood = order.iter().take(400).filter(|caller| **caller == "flood");
+        assert_eq!(flood.count(), 100);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,9 +89,10 @@ async fn a_caller_that_has_gone_leaves_no_trace() {
     assert!(futures_util::poll!(&mut waiting).is_pending());
     assert!(futures_util::poll!(&mut started).is_pending());
     drop((busy, waiting, started));
-    let state = queue.lock();
-    assert_eq!((state.in_progress, state.waiters), (0, 0));
-    assert!(state.normal.is_empty() && state.urgent.is_empty());
+    let mut state = queue.lock();
+    assert_eq!(state.load, Load::default());
+    assert!(state.lanes.pop_foreground(true).is_none());
+    assert_eq!(state.lanes.of(Priority::Normal).cost(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,7 +123,7 @@ async fn offer(load: u32, work: Duration, commit_latency: Duration) -> (u32, u32
         sleep(time).await;
     };
     let request = async |number: u32| {
-        let Ok(slot) = queue.admit(Priority::Normal, &number.to_string(), 1).await else {
+        let Ok(mut slot) = queue.admit(Priority::Normal, &number.to_string(), 1).await else {
             shed.set(shed.get() + 1);
             // Timers are too coarse to charge each rejection.
             if shed.get() % 10 == 0 {
@@ -110,7 +132,7 @@ async fn offer(load: u32, work: Duration, commit_latency: Duration) -> (u32, u32
             return;
         };
         compute(work / 2).await;
-        drop(slot);
+        slot.yield_cpu().await;
         sleep(commit_latency).await;
         compute(work / 2).await;
         served.set(served.get() + u32::from(begin.elapsed() <= period));
@@ -159,4 +181,51 @@ async fn hints_spread_retries_over_the_time_that_the_shed_work_needs() {
     assert!(queue.retry_hint(1_000_000, u64::MAX) <= RETRY_HINT_MAX);
     sleep(RETRY_HINT_MAX).await;
     assert!(queue.retry_hint(1, u64::MAX) <= RETRY_HINT_MIN);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_log_stops_background_work_first_and_never_stops_connections() {
+    let queue = WorkQueue::new(WAITS);
+    let mut uncommitted = Vec::new();
+    for (priority, total) in [(Priority::Background, 16), (Priority::Urgent, 32)] {
+        while let Ok(mut slot) = queue.admit(priority, "", 64).await {
+            slot.yield_cpu().await;
+            uncommitted.push(slot);
+        }
+        assert_eq!(uncommitted.len(), total);
+    }
+    for priority in [
+        Priority::OperatorHandshake,
+        Priority::Handshake,
+        Priority::Unauthenticated,
+        Priority::Control,
+    ] {
+        assert!(queue.admit(priority, "", 8).await.is_ok());
+    }
+    drop(uncommitted);
+    assert_eq!(queue.lock().load, Load::default());
+}
+
+#[tokio::test(start_paused = true)]
+async fn parked_work_is_bounded_and_one_caller_gets_at_most_half() {
+    for (cost, room) in [(1, PARKED_MAX), (64, PARKED_COST_MAX / 64)] {
+        let queue = queue(1);
+        let _busy = queue.admit(Priority::Normal, "", 1).await.unwrap();
+        let park = |caller: &str| {
+            queue
+                .enqueue(Priority::Background, caller, cost, oneshot::channel().0)
+                .ok()
+        };
+        let greedy: Vec<_> = (0..room).filter_map(|_| park("greedy")).collect();
+        let others: Vec<_> = (0..room)
+            .filter_map(|node| park(&node.to_string()))
+            .collect();
+        assert_eq!([greedy.len(), others.len()], [room / 2; 2]);
+        let hint = queue.background_retry_hint(cost, 0);
+        assert!(
+            hint > RETRY_HINT_MAX && hint <= WAITS.background,
+            "{hint:?}"
+        );
+        assert_eq!(queue.retry_hint(1, 0), RETRY_HINT_MIN / 2);
+    }
 }

@@ -68,7 +68,7 @@ async fn attest_with(
     };
     let (mut node, _) = StreamedNode::new(Box::pin(tokio_stream::empty()), String::new());
     let (signed, _) = service
-        .attest_node(&caller, permit, None, params, &mut node)
+        .attest_node(&caller, permit, Urgency::Normal, None, params, &mut node)
         .await?;
     Ok(signed.chain)
 }

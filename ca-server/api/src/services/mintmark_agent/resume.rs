@@ -14,6 +14,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_proto::mintmark::agent::v1::ResumeRequest;
 use mintmark_proto::mintmark::raft::v1::{RecordResume, Refusal, command};
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::boot_instant::BootInstant;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::metrics::svids::SvidKind;
@@ -128,7 +129,11 @@ impl MintmarkAgentService {
         ))?;
         let agent = self.parse_agent_id(&request.agent_id)?;
         self.check_may_renew_without_attesting(&agent)?;
-        let slot = self.guard.admission.admit_enrolment(caller).await?;
+        let slot = self
+            .guard
+            .admission
+            .admit_enrolment(caller, Urgency::Normal)
+            .await?;
         let now = BootInstant::now(&*self.guard.host.clock);
         self.nonces
             .take(&request.nonce, &agent, &tls_exporter, now)?;

@@ -30,6 +30,7 @@ use serde_json::{Value, json};
 use wire::sign_in_server::SignIn as _;
 
 use super::*;
+use crate::issuance::admission::Turn;
 use crate::issuance::svid_requests::RequestedEntry;
 use crate::testing::{TestServer, anonymous_request, local_request, request_with_chain};
 
@@ -297,7 +298,7 @@ async fn a_person_lets_a_program_get_tokens_that_name_both() {
         };
         let requests = &server.svid_requests;
         let audience = ["mail".to_owned()];
-        let asked = requests.issue_jwt_by_entry(permit, wanted, &audience);
+        let asked = requests.issue_jwt_by_entry(permit, Turn::NORMAL, wanted, &audience);
         asked.await.map(|signed| signed.token)
     };
     assert!(act(&person).await.is_err());

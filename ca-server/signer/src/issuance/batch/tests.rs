@@ -5,12 +5,14 @@ use std::sync::Mutex;
 use futures_util::future::join_all;
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::intent::{PodSubject, Subject};
+use mintmark_runtime::work_queue::{Priority, QueueWaits, WorkQueue};
 use tokio::time::sleep;
 
 use super::*;
 use crate::testing::{FixedBackoff, TestSigner};
 
 const MS: Duration = Duration::from_millis(1);
+const TTL: Duration = Duration::from_secs(300);
 const WAN: Duration = Duration::from_millis(300);
 
 struct TestIntent(Intent);
@@ -67,6 +69,26 @@ impl TestBatcher {
             drop(outcome?);
         }
         Ok(started.elapsed())
+    }
+
+    /// Commits one background intent after `pause`, and returns how long the commit took.
+    async fn renew(&self, pause: Duration, ttl: Duration) -> Duration {
+        sleep(pause).await;
+        let started = Instant::now();
+        let validity = Validity::issued_at(Timestamp::from_unix_secs(1_700_000_000), ttl);
+        let intent = TestIntent(Intent {
+            not_before_ms: validity.not_before.unix_millis(),
+            not_after_ms: validity.not_after.unix_millis(),
+            ..Intent::default()
+        });
+        let queue = WorkQueue::new(QueueWaits::default());
+        let mut slot = queue.admit(Priority::Background, "", 1).await.unwrap();
+        let outcomes = self
+            .batcher
+            .commit(None, vec![intent], Some(&mut slot))
+            .await;
+        assert!(outcomes[0].is_ok());
+        started.elapsed()
     }
 
     fn commands(&self) -> Vec<usize> {
@@ -260,4 +282,35 @@ async fn an_intent_of_a_newer_format_is_refused_without_its_neighbours() {
     };
     assert!(matches!(&outcomes[..], [Ok(_), Err(error), Ok(_)] if is_premature(error)));
     assert_eq!(bed.commands(), [2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trickle_of_background_requests_shares_one_commit_per_second() {
+    let bed = TestBatcher::new(MS).await;
+    let delays = join_all((0..21).map(|number| bed.renew(MS * 150 * number, TTL))).await;
+    assert_eq!(delays.into_iter().max(), Some(BACKGROUND_DELAY_MAX + MS));
+    assert_eq!(bed.commands(), [7, 7, 7]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn background_requests_join_a_waiting_caller_without_delaying_it() {
+    let bed = TestBatcher::new(MS).await;
+    tokio::join!(bed.renew(MS, TTL), async {
+        sleep(MS * 100).await;
+        assert_eq!(bed.commit(None, 1).await.unwrap(), MS);
+    });
+    assert_eq!(bed.commands(), [2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn background_requests_are_not_held_if_they_are_many_short_lived_or_cancelled() {
+    let bed = TestBatcher::new(MS).await;
+    let delays = join_all((0..GroupCommit::FULL_SIZE).map(|_| bed.renew(MS, TTL))).await;
+    assert_eq!(delays.into_iter().max(), Some(MS));
+    assert!(bed.renew(MS, Duration::from_secs(2)).await < MS * 50);
+    tokio::time::timeout(MS * 100, bed.renew(MS, TTL))
+        .await
+        .unwrap_err();
+    sleep(INTENT_WAIT_MAX).await;
+    assert_eq!(bed.commands(), [GroupCommit::FULL_SIZE, 1]);
 }

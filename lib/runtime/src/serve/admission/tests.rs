@@ -218,7 +218,10 @@ async fn five_thousand_clients_from_one_address_queue_and_none_is_refused() {
     });
     let clients = (0..5_000).map(async |_| {
         let mut slot = admission.admit(&at("192.0.2.1"), true).unwrap();
-        let turn = slot.wait_for_handshake_turn().await.unwrap();
+        let turn = slot
+            .wait_for_handshake_turn(Priority::Handshake)
+            .await
+            .unwrap();
         tokio::time::sleep(Duration::from_millis(8)).await;
         drop(turn);
         assert!(slot.move_to_peer_quota(&[]).await);
@@ -239,7 +242,7 @@ async fn a_flood_of_handshakes_does_not_delay_another_address() {
     let began = Instant::now();
     let handshake = async |address| {
         let slot = admission.admit(&at(address), true).unwrap();
-        let turn = slot.wait_for_handshake_turn().await;
+        let turn = slot.wait_for_handshake_turn(Priority::Handshake).await;
         let waited = began.elapsed();
         tokio::time::sleep(Duration::from_millis(500)).await;
         turn.ok().map(|_| waited)
@@ -268,4 +271,22 @@ fn a_few_addresses_cannot_fill_the_pool_of_clients_without_a_certificate() {
     let counts: Vec<_> = held.iter().map(Vec::len).collect();
     assert!(counts.starts_with(&[1_024, 1_024, 128, 128]), "{counts:?}");
     assert!(connect(17).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_handshakes_leave_room_for_an_operator_at_the_same_address() {
+    let admission = admission(ConnectionLimits::default());
+    let handshake = async |priority| {
+        let slot = admission.admit(&at("192.0.2.1"), true)?;
+        let _turn = slot.wait_for_handshake_turn(priority).await.ok()?;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        Some(Instant::now())
+    };
+    let began = Instant::now();
+    let fleet = futures_util::future::join_all((0..2_000).map(|_| handshake(Priority::Handshake)));
+    let (_, operator) = tokio::join!(fleet, async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        handshake(Priority::OperatorHandshake).await
+    });
+    assert_eq!(operator, Some(began + Duration::from_secs(1)));
 }

@@ -6,7 +6,7 @@ use mintmark_proto::mintmark::agent::v1::agent_server::Agent as _;
 use mintmark_proto::mintmark::exchange::v1::ExchangeTokenRequest;
 use mintmark_proto::mintmark::exchange::v1::exchange_server::Exchange as _;
 use mintmark_proto::mintmark::raft::v1::RaiseFormat;
-use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
+use mintmark_proto::urgency::{BACKGROUND_WAIT_MAX, URGENCY_HEADER, Urgency};
 use mintmark_state::{FORMAT_RELEASE_0_3, State};
 use prost::{Message as _, Name as _};
 
@@ -16,7 +16,7 @@ use crate::request_limits::RequestLimit;
 async fn saturate(context: &TestServer) -> Vec<WorkSlot> {
     let other = SpiffeId::parse("spiffe://example.org/spire/agent/other").unwrap();
     let admission = &context.guard.admission;
-    let slot = || admission.admit_workload_svids(&other, Urgency::Normal, 500);
+    let slot = || admission.admit(&other, AgentWork::Svids(500), Turn::NORMAL);
     vec![slot().await.unwrap(), slot().await.unwrap()]
 }
 
@@ -30,6 +30,16 @@ fn hint<T>(outcome: Result<T, Status>) -> Duration {
     let info = details.find(|any| any.type_url == RetryInfo::type_url());
     let info = RetryInfo::decode(info.unwrap().value.as_slice()).unwrap();
     info.retry_delay.unwrap().try_into().unwrap()
+}
+
+fn with_urgency<T>(message: T, chain: &[Vec<u8>], urgency: Option<Urgency>) -> Request<T> {
+    let mut request = request_with_chain(message, chain);
+    if let Some(urgency) = urgency {
+        request
+            .metadata_mut()
+            .insert(URGENCY_HEADER, urgency.as_str().parse().unwrap());
+    }
+    request
 }
 
 fn x509_request(csr: Vec<u8>) -> own::IssueX509Request {
@@ -159,11 +169,7 @@ async fn an_expiring_renewal_overtakes_earlier_requests() {
     let (_, chain) = agent_with_an_entry(&fixture, &key).await;
     let (service, mut slots) = (parts.services.mintmark_agent.clone(), saturate(parts).await);
     let leaf_index = async |urgency: Option<Urgency>| {
-        let mut request = request_with_chain(x509_request(csr(&key)), &chain);
-        if let Some(urgency) = urgency {
-            let value = urgency.as_str().parse().unwrap();
-            request.metadata_mut().insert(URGENCY_HEADER, value);
-        }
+        let request = with_urgency(x509_request(csr(&key)), &chain, urgency);
         let mut items = service
             .issue_x509(request)
             .await
@@ -176,9 +182,9 @@ async fn an_expiring_renewal_overtakes_earlier_requests() {
     let other = SpiffeId::parse("spiffe://example.org/spire/agent/other").unwrap();
     let admission = &parts.guard.admission;
     slots.pop();
-    let all_but_one = admission.admit_workload_svids(&other, Urgency::Normal, 127);
+    let all_but_one = admission.admit(&other, AgentWork::Svids(63), Turn::NORMAL);
     slots.push(all_but_one.await.unwrap());
-    let last = admission.admit_workload_svids(&other, Urgency::Normal, 1);
+    let last = admission.admit(&other, AgentWork::Svids(1), Turn::NORMAL);
     let last = last.await.unwrap();
     let (routine, of_older_agent, expiring, ()) = tokio::join!(
         leaf_index(Some(Urgency::Deferrable)),
@@ -199,7 +205,11 @@ async fn a_server_with_a_full_disk_signs_statements_and_says_why_it_does_not_iss
     let caller = Caller::anonymous("192.0.2.1".to_owned());
     guard.admission.set_disk_full(true);
     assert!(guard.admit_statement(&caller).await.is_ok());
-    let error = guard.admit_attempt(&caller).await.err().unwrap();
+    let error = guard
+        .admit_attempt(&caller, Urgency::Normal)
+        .await
+        .err()
+        .unwrap();
     assert!(error.to_string().contains("disk is full"), "{error}");
 }
 
@@ -215,4 +225,86 @@ async fn one_address_gets_statements_for_a_whole_fleet() {
     assert_eq!(admitted, 10_000);
     assert_eq!(guard.metrics.limit_hits(RequestLimit::Statements), 1);
     guard.rate_limit_anonymous_attempt(&caller, None).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_background_request_is_parked_without_counting_as_overload() {
+    let server = TestServer::issuing(false).await;
+    let (_, chain) = agent_with_an_entry(&server, &KeyPair::generate().unwrap()).await;
+    let renew = async || {
+        let jwt = own::IssueJwtRequest {
+            entry_id: "web".into(),
+            audience: vec!["db".into()],
+            ..Default::default()
+        };
+        server
+            .services
+            .mintmark_agent
+            .issue_jwt(with_urgency(jwt, &chain, Some(Urgency::Background)))
+            .await
+    };
+    let slots = saturate(&server).await;
+    let started = tokio::time::Instant::now();
+    hint(renew().await);
+    assert_eq!(started.elapsed().as_secs(), BACKGROUND_WAIT_MAX.as_secs());
+    let (renewed, ()) = tokio::join!(renew(), async {
+        tokio::time::sleep(BACKGROUND_WAIT_MAX / 2).await;
+        assert!(server.guard.admission.is_backlogged());
+        drop(slots);
+    });
+    renewed.unwrap();
+    assert!(!server.guard.admission.is_backlogged());
+    assert_eq!(server.metrics.limit_hits(RequestLimit::QueueWait), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_is_denied_if_its_agent_was_banned_while_it_was_parked() {
+    let server = TestServer::issuing(false).await;
+    let (token, chain) = agent_with_an_entry(&server, &KeyPair::generate().unwrap()).await;
+    let slots = saturate(&server).await;
+    let request = with_urgency((), &chain, Some(Urgency::Background));
+    let parked = server
+        .guard
+        .authorize_work(&request, Action::IssueX509, AgentWork::OwnSvid);
+    let (authorized, ()) = tokio::join!(parked, async {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let id = Some(types::Spiffeid {
+            trust_domain: "example.org".to_owned(),
+            path: format!("/spire/agent/join_token/{token}"),
+        });
+        server
+            .services
+            .agent
+            .ban_agent(local_request(wire::BanAgentRequest { id }))
+            .await
+            .unwrap();
+        drop(slots);
+    });
+    assert!(matches!(authorized, Err(ApiError::Denied(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agents_own_renewal_is_urgent_only_near_the_expiry_of_its_svid() {
+    let server = TestServer::issuing(false).await;
+    let (_, chain) = agent_with_an_entry(&server, &KeyPair::generate().unwrap()).await;
+    let urgency = async |claimed| {
+        let request = with_urgency((), &chain, claimed);
+        let authorized = server
+            .guard
+            .authorize_work(&request, Action::AttestAgent, AgentWork::OwnSvid)
+            .await;
+        match authorized.unwrap().2 {
+            Turn::Pending(urgency) => urgency,
+            Turn::Granted(_) => Urgency::Background,
+        }
+    };
+    assert_eq!(urgency(None).await, Urgency::Normal);
+    assert_eq!(urgency(Some(Urgency::Expiring)).await, Urgency::Normal);
+    assert_eq!(
+        urgency(Some(Urgency::Background)).await,
+        Urgency::Background
+    );
+    tokio::time::advance(Duration::from_secs(41 * 60)).await;
+    assert_eq!(urgency(None).await, Urgency::Expiring);
+    assert_eq!(urgency(Some(Urgency::Background)).await, Urgency::Expiring);
 }
