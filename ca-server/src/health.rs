@@ -23,6 +23,7 @@ use mintmark_signer::SealStatus;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::cpu_headroom::CpuHeadroom;
 use crate::disk_sampler::DiskSampler;
 use crate::limit_monitor::LimitMonitor;
 
@@ -53,6 +54,7 @@ impl HealthReporter {
     pub async fn run(self, stop: CancellationToken) {
         let mut schedule = PeriodicSchedule::new(REPORT_INTERVAL, LoopWaker::new(), stop);
         let mut limits = LimitMonitor::default();
+        let mut headroom = CpuHeadroom::default();
         let mut growth = GrowthMeter::default();
         let mut sampler = DiskSampler::default();
         while schedule.next().await {
@@ -77,6 +79,7 @@ impl HealthReporter {
             let last = self.consensus.member_health().own_health();
             limits.record_contact(!last.stale && !last.clock.is_empty());
             health.troubles.extend(limits.check(&self.metrics));
+            health.troubles.extend(headroom.check(cpu_time, cores));
             let health = with_current_figures(&self.consensus, health);
             self.consensus.member_health().set_own_health(health);
         }

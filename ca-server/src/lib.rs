@@ -12,6 +12,7 @@
 pub mod app;
 mod cluster;
 pub mod config;
+mod cpu_headroom;
 mod disk_sampler;
 mod health;
 mod limit_monitor;

@@ -49,6 +49,7 @@ const PAGES: &[(&str, &str)] = pages![
     "runbooks/new-addresses",
     "runbooks/no-identity",
     "runbooks/node-problems",
+    "runbooks/overload",
     "runbooks/replace-a-server",
     "runbooks/restore",
     "runbooks/reverted-disk",

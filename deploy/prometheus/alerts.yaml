@@ -80,6 +80,14 @@ groups:
           summary: "{{ $labels.instance }} is overloaded and is shedding requests"
           description: "Agents retry, and expiring SVIDs are renewed first. Add a server or CPU. Do not restart it: its agents would all reconnect."
 
+      - alert: MintmarkCpuHeadroomLow
+        expr: rate(mintmark_cpu_seconds_total[5m]) / mintmark_cpu_limit_cores > 0.5
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its CPU"
+          description: "A rotation or the loss of a server could overload it. Raise its CPU limit or add cores: `mintmark help runbooks/overload`."
+
       - alert: MintmarkConnectionsRefused
         expr: increase(mintmark_api_connections_refused_total{reason!="overload"}[5m]) > 0
         for: 10m

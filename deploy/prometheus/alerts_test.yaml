@@ -48,6 +48,23 @@ tests:
               summary: "Some jwt SVID requests are being rejected: MM-1303"
               description: "`mintmark help MM-1303` explains the code. `mintmark audit tail` shows the callers."
 
+  - name: short CPU headroom is reported until the limit is raised, and a rotation is not
+    interval: 1m
+    input_series:
+      - {series: 'mintmark_cpu_seconds_total{job="a", instance="ca1"}', values: '0+18x50'}
+      - {series: 'mintmark_cpu_limit_cores{job="a", instance="ca1"}', values: '0.5x40 1x9'}
+      - {series: 'mintmark_cpu_seconds_total{job="a", instance="ca2"}', values: '0+12x25 325+25x24'}
+      - {series: 'mintmark_cpu_limit_cores{job="a", instance="ca2"}', values: '0.5x50'}
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: MintmarkCpuHeadroomLow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, instance: ca1}
+            exp_annotations:
+              summary: ca1 is using 60% of its CPU
+              description: "A rotation or the loss of a server could overload it. Raise its CPU limit or add cores: `mintmark help runbooks/overload`."
+      - {eval_time: 42m, alertname: MintmarkCpuHeadroomLow}
+
   - name: lasting overload and limits are reported, and a burst is not
     interval: 1m
     input_series:

@@ -1,4 +1,4 @@
-//! Checks whether a server is overloaded or has hit a limit within the last minute.
+//! Checks whether a server is short of CPU, is overloaded, or has hit a limit within the last minute.
 
 use mintmark_proto::mintmark::cluster::v1::{Member, Status, Trouble};
 
@@ -23,6 +23,12 @@ pub fn finding(trouble: &Trouble) -> Option<Finding> {
                 .with_reason("agents retry, and expiring SVIDs are renewed first; the load from a mass enrolment or a CA rotation is temporary")
                 .fix("wait, and do not restart the server: its agents would all reconnect. If the load \
                      persists, add a server or more CPU"),
+        ),
+        "cpu-headroom" => Some(
+            Finding::new("cpu-headroom", Severity::Warning, what)
+                .with_reason("a CA rotation, a restart or the loss of a server needs as much CPU again as the steady state")
+                .fix("unless a rotation or a mass enrolment is running, raise the server's CPU limit or add cores; see \
+                     `mintmark help runbooks/overload`"),
         ),
         _ => None,
     }
@@ -64,6 +70,7 @@ mod tests {
             (CONNECTION_OVERLOAD, Some("overload"), Severity::Warning),
             ("rate-limit", Some("limits"), Severity::Ok),
             ("overload", Some("overload"), Severity::Ok),
+            ("cpu-headroom", Some("cpu-headroom"), Severity::Ok),
             ("backup", None, Severity::Ok),
         ] {
             let trouble = Trouble {
