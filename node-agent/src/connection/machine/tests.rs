@@ -2,13 +2,20 @@
 
 use mintmark_runtime::testing::sample_or_exhaustive;
 
-use self::fleet::{Fleet, HANDSHAKE_COST, Mode, Ms, REQUEST_COST};
+use self::{
+    cpu::cost,
+    fleet::{Fleet, Mode, Ms, QUOTA},
+};
 use super::{Action, CallId, CallKind, Event, LinkId, Machine, ServerAddress, StreamHealth, Time};
 
+mod capacity;
+mod cluster;
+mod cpu;
 mod fleet;
+mod node;
 
 const AGENTS: usize = 10_000;
-const RECONNECTION_COST: Ms = HANDSHAKE_COST + REQUEST_COST;
+const RECONNECTION_COST: Ms = cost::RECONNECTION / QUOTA;
 const RECOVERY_MAX: Ms = 5_000;
 const FAULTS: [Mode; 8] = [
     Mode::Stopped,
@@ -47,9 +54,7 @@ fn assert_recovers(fleet: &mut Fleet, case: &str, work: Ms, servers: usize) {
     fleet.reset_counts();
     let (took, least) = (fleet.time_until(Fleet::is_served), work / servers);
     let costs = fleet.servers.iter();
-    let spent: Ms = costs
-        .map(|one| one.handshakes * HANDSHAKE_COST + one.requests * REQUEST_COST)
-        .sum();
+    let spent: Ms = costs.map(|one| one.cpu.spent / QUOTA).sum();
     let attempts = most_attempts(fleet);
     println!(
         "{case}: {took} ms of at least {least}, {spent} ms of CPU of at least {work}, at most {attempts} attempts"

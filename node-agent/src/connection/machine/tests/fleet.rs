@@ -1,10 +1,16 @@
 //! A discrete-event model of many machines and their servers.
 //!
-//! Like a real server, a modelled one serves established connections first, queues handshakes in order of arrival, skips
-//! clients that have left, and sheds those that have waited too long.
+//! This module has the network and the faults. `cpu` and `cluster` model the servers' load, and `node` its sources.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
+use mintmark_proto::urgency::Urgency;
+
+use super::{
+    cluster::{Cluster, Member},
+    cpu::{Cpu, Lane, Work, cost},
+    node::{Call, Purpose, Service, Svid},
+};
 use crate::{
     cache::state::AgentDenial,
     connection::{
@@ -18,12 +24,17 @@ use crate::{
 pub type Ms = usize;
 
 pub const BALANCER: usize = 99;
-/// The CPU time that a server needs for each step.
-pub const HANDSHAKE_COST: Ms = 3;
-pub const REQUEST_COST: Ms = 1;
-/// How long a handshake may queue at the start of a burst, and under sustained load.
-const BURST_WAIT: Ms = 4_200;
-const SUSTAINED_WAIT: Ms = 1_400;
+/// The default quota of a server: half a core.
+pub const QUOTA: usize = 500;
+
+/// How the servers order their work.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Release {
+    /// Release 0.6 ignores its CPU quota, and rotates at a fixed rate.
+    Previous,
+    #[default]
+    Current,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Mode {
@@ -51,18 +62,48 @@ pub enum Mode {
 pub struct Server {
     pub round_trip: Ms,
     pub handshakes: usize,
-    pub requests: usize,
-    mode: Mode,
-    /// Each client, and when it is shed.
-    queue: VecDeque<(usize, LinkId, Ms)>,
-    congested_since: Ms,
-    busy_until: Ms,
+    pub mode: Mode,
+    pub cpu: Cpu,
+    pub member: Member,
+}
+
+#[derive(Clone, Copy)]
+enum RequestKind {
+    Handshake { is_for_statement: bool },
+    Stream,
+    Measurement,
+    Call(CallId, Purpose),
+}
+
+#[derive(Clone, Copy)]
+pub struct Request {
+    pub server: usize,
+    pub lane: Lane,
+    pub is_routine: bool,
+    kind: RequestKind,
+    agent: usize,
+    link: LinkId,
+    svid_version: usize,
+    sent_at: Ms,
+}
+
+pub enum Job {
+    Read(Request),
+    Serve(Request),
+    Refuse(Request),
+    RaftTick(Ms),
+    Commit(Ms),
+    Heartbeats,
+    ReportStaleness,
+    /// Announces a taint to one agent, and then to the remaining ones.
+    Taint(usize, Vec<usize>),
+    Withdrawal(Ms),
 }
 
 struct Link {
     id: LinkId,
     server: usize,
-    is_for_statement: bool,
+    svid_version: usize,
     /// Identifies the open stream, so that the messages of a cancelled one are dropped.
     stream: Option<Ms>,
 }
@@ -74,9 +115,15 @@ pub struct Agent {
     pub is_denied: bool,
     /// Whether the last call succeeded, once it has ended.
     pub call_result: Option<bool>,
-    call: CallId,
+    pub calls: Vec<Call>,
+    pub svids: [Svid; 2],
+    /// 0 without an SVID.
+    pub svid_version: usize,
+    pub learned_grace: (Option<LinkId>, Ms),
+    /// The servers reject earlier SVIDs than this one.
+    presented_version: usize,
+    last_call: u64,
     is_call_denied: bool,
-    has_svid: bool,
     links: Vec<Link>,
     timer: Option<Ms>,
 }
@@ -92,16 +139,27 @@ impl Agent {
         self.link(stream.link).map(|link| link.server)
     }
 
+    fn awaits(&self, request: &Request) -> bool {
+        match request.kind {
+            RequestKind::Call(id, _) => self.calls.iter().any(|call| call.id == id),
+            RequestKind::Stream => self
+                .link(request.link)
+                .is_some_and(|link| link.stream == Some(request.sent_at)),
+            _ => self.link(request.link).is_some(),
+        }
+    }
+
     fn link(&self, id: LinkId) -> Option<&Link> {
         self.links.iter().find(|link| link.id == id)
     }
 }
 
-enum Message {
+pub enum Message {
     ToAgent(Event<usize>),
     OnStream(LinkId, Ms, Event<usize>),
-    Hello(LinkId),
-    Response(CallId, LinkId),
+    ToServer(Request),
+    Response(CallId, LinkId, Option<Failure>),
+    Review,
     Enrol,
 }
 
@@ -110,10 +168,14 @@ pub struct Fleet {
     pub now: Ms,
     pub servers: Vec<Server>,
     pub agents: Vec<Agent>,
+    pub cluster: Cluster,
+    pub service: Service,
+    pub has_load: bool,
     /// Whether a firewall drops all packets except those to the load balancer.
     is_behind_balancer: bool,
     /// The messages of each coming millisecond, with their agents.
-    schedule: VecDeque<Vec<(usize, Message)>>,
+    schedule: BTreeMap<Ms, Vec<(usize, Message)>>,
+    next_message_at: Ms,
     random_state: u64,
 }
 
@@ -121,6 +183,7 @@ impl Fleet {
     pub fn new(servers: usize, is_behind_balancer: bool, seed: u64) -> Self {
         let server = |_| Server {
             round_trip: 2,
+            cpu: Cpu::new(QUOTA),
             ..Server::default()
         };
         Self {
@@ -143,9 +206,13 @@ impl Fleet {
                 attempts: 0,
                 is_denied: false,
                 call_result: None,
-                call: CallId(0),
+                calls: Vec::new(),
+                svids: Default::default(),
+                svid_version: 0,
+                learned_grace: (None, 0),
+                presented_version: 0,
+                last_call: 0,
                 is_call_denied: false,
-                has_svid,
                 links: Vec::new(),
                 timer: None,
             });
@@ -158,7 +225,11 @@ impl Fleet {
                 });
             self.step(index, Event::Servers(addresses.collect()));
             if has_svid {
-                self.step(index, Event::Identity { has_svid });
+                self.renew_identity(index);
+            } else if self.has_load {
+                // Even nodes that start together take a moment.
+                let delay = 1 + self.random(3_000);
+                self.post(delay, index, Message::Review);
             } else {
                 self.call(index, CallKind::OwnSvid);
             }
@@ -174,11 +245,56 @@ impl Fleet {
     }
 
     pub fn call(&mut self, index: usize, kind: CallKind<usize>) {
+        self.call_as(index, kind, Urgency::Normal);
+    }
+
+    /// Replaces the agent's previous call.
+    pub fn call_as(&mut self, index: usize, kind: CallKind<usize>, urgency: Urgency) {
+        self.agents[index].call_result = None;
+        self.end_call(index, CallId(self.agents[index].last_call), None);
+        self.start_call(index, kind, Purpose::Probe, urgency, false);
+    }
+
+    pub fn start_call(
+        &mut self,
+        index: usize,
+        kind: CallKind<usize>,
+        purpose: Purpose,
+        urgency: Urgency,
+        is_routine: bool,
+    ) {
         let agent = &mut self.agents[index];
-        let (previous, call) = (agent.call, CallId(agent.call.0 + 1));
-        (agent.call, agent.call_result) = (call, None);
-        self.step(index, Event::CallEnded(previous, None));
-        self.step(index, Event::CallStarted(call, kind));
+        agent.last_call += 1;
+        let id = CallId(agent.last_call);
+        agent.calls.push(Call {
+            id,
+            purpose,
+            urgency,
+            is_routine,
+        });
+        self.step(index, Event::CallStarted(id, kind));
+    }
+
+    pub fn end_call(&mut self, index: usize, id: CallId, link: Option<LinkId>) {
+        self.agents[index].calls.retain(|call| call.id != id);
+        self.step(index, Event::CallEnded(id, link));
+    }
+
+    pub fn renew_identity(&mut self, index: usize) {
+        self.agents[index].svid_version += 1;
+        self.step(index, Event::Identity { has_svid: true });
+    }
+
+    /// Changes the health of the agent's stream, if it was open at this server at the given time.
+    pub fn report_health(&mut self, index: usize, server: usize, time: Ms, health: StreamHealth) {
+        let agent = &self.agents[index];
+        if let Some(stream) = &agent.machine.stream
+            && stream.health != health
+            && stream.opened_at <= millis(time)
+            && agent.server() == Some(server)
+        {
+            self.step(index, Event::Stream(stream.link, health));
+        }
     }
 
     pub fn set_all(&mut self, mode: Mode) {
@@ -189,6 +305,14 @@ impl Fleet {
 
     pub fn set_mode(&mut self, server: usize, mode: Mode) {
         self.servers[server].mode = mode;
+        if mode == Mode::Stopped {
+            self.restart_member(server);
+            for job in self.servers[server].cpu.restart() {
+                if let Job::Read(request) | Job::Serve(request) | Job::Refuse(request) = job {
+                    self.respond(request, Some(Failure::Dropped));
+                }
+            }
+        }
         for index in 0..self.agents.len() {
             let links = self.agents[index].links.iter();
             let links = links.filter(|link| link.server == server);
@@ -220,16 +344,22 @@ impl Fleet {
 
     pub fn reset_counts(&mut self) {
         self.agents.iter_mut().for_each(|agent| agent.attempts = 0);
-        self.servers
-            .iter_mut()
-            .for_each(|server| (server.handshakes, server.requests) = (0, 0));
+        self.service = Service::default();
+        for server in &mut self.servers {
+            server.handshakes = 0;
+            server.cpu.spent = 0;
+            server.cpu.spent_beyond_routine = 0;
+            server.cpu.runnable_max = 0;
+        }
     }
 
     pub fn is_served(&self, agent: &Agent) -> bool {
+        let link = agent.machine.stream_link().and_then(|id| agent.link(id));
         agent.machine.has_fresh_stream()
-            && agent
-                .server()
-                .is_some_and(|server| self.servers[server].mode == Mode::Healthy)
+            && link.is_some_and(|link| {
+                link.svid_version == agent.svid_version
+                    && self.servers[link.server].mode == Mode::Healthy
+            })
     }
 
     /// Returns how long it takes until the condition has held for each agent.
@@ -251,20 +381,26 @@ impl Fleet {
     pub fn run(&mut self, duration: Ms) {
         for _ in 0..duration {
             self.now += 1;
-            for (agent, message) in self.schedule.pop_front().unwrap_or_default() {
-                self.deliver(agent, message);
+            if self.next_message_at <= self.now {
+                for (agent, message) in self.schedule.remove(&self.now).unwrap_or_default() {
+                    self.deliver(agent, message);
+                }
+                self.next_message_at = self.schedule.keys().next().copied().unwrap_or(Ms::MAX);
+            }
+            if self.has_load {
+                self.request_tokens();
+                self.run_cluster();
             }
             for server in 0..self.servers.len() {
-                self.serve_queue(server);
+                self.run_server(server);
             }
         }
     }
 
-    fn post(&mut self, delay: Ms, agent: usize, message: Message) {
-        if self.schedule.len() < delay {
-            self.schedule.resize_with(delay, Vec::new);
-        }
-        self.schedule[delay - 1].push((agent, message));
+    pub fn post(&mut self, delay: Ms, agent: usize, message: Message) {
+        let at = self.now + delay.max(1);
+        self.schedule.entry(at).or_default().push((agent, message));
+        self.next_message_at = self.next_message_at.min(at);
     }
 
     fn tell(&mut self, delay: Ms, agent: usize, event: Event<usize>) {
@@ -275,93 +411,198 @@ impl Fleet {
         let agent = &mut self.agents[index];
         match message {
             Message::ToAgent(Event::Timer) if agent.timer != Some(self.now) => {}
-            Message::ToAgent(event) => {
-                agent.is_call_denied |=
-                    matches!(event, Event::RequestFailed(.., Failure::Denied(_)));
-                self.step(index, event);
-            }
+            Message::ToAgent(event) => self.step(index, event),
             Message::OnStream(id, stream, event) => {
                 let mut links = agent.links.iter_mut();
                 let Some(link) = links.find(|link| link.id == id && link.stream == Some(stream))
                 else {
                     return;
                 };
-                let has_recovered = self.servers[link.server].mode == Mode::Healthy;
+                let has_recovered =
+                    !self.has_load && self.servers[link.server].mode == Mode::Healthy;
                 let event = match event {
                     Event::Stream(..) if has_recovered => Event::Stream(id, StreamHealth::Fresh),
                     event => event,
                 };
                 link.stream.take_if(|_| matches!(event, Event::Failed(..)));
                 self.step(index, event);
-            }
-            Message::Hello(id) => {
-                let Some(link) = agent.link(id) else { return };
-                let server = &mut self.servers[link.server];
-                if server.queue.is_empty() {
-                    server.congested_since = self.now;
-                }
-                let is_burst = self.now - server.congested_since < BURST_WAIT
-                    && server.mode != Mode::ShedsHandshakes;
-                let wait = if is_burst { BURST_WAIT } else { SUSTAINED_WAIT };
-                server.queue.push_back((index, id, self.now + wait));
-            }
-            Message::Response(call, link) if call == agent.call && agent.call_result.is_none() => {
-                agent.call_result = Some(true);
-                let had_svid = std::mem::replace(&mut agent.has_svid, true);
-                self.step(index, Event::CallEnded(call, Some(link)));
-                if !had_svid {
-                    self.step(index, Event::Identity { has_svid: true });
+                if self.has_load {
+                    self.review(index);
                 }
             }
-            Message::Response(..) => {}
+            Message::ToServer(request) => {
+                let server = &mut self.servers[request.server];
+                match (server.mode, request.kind) {
+                    (Mode::Stopped, _) => self.respond(request, Some(Failure::Dropped)),
+                    (Mode::ShedsHandshakes, RequestKind::Handshake { .. }) => {
+                        self.tell(1_400, index, Event::Failed(request.link, Failure::Dropped));
+                    }
+                    (Mode::Frozen | Mode::Partitioned, RequestKind::Measurement) => {
+                        self.tell(10_000, index, Event::Measured(request.link, None));
+                    }
+                    (
+                        Mode::Frozen | Mode::Partitioned,
+                        RequestKind::Stream | RequestKind::Call(..),
+                    ) => {}
+                    _ => server
+                        .cpu
+                        .spawn(Job::Read(request), cost::ARRIVAL, request.is_routine),
+                }
+            }
+            Message::Response(call, link, failure) => {
+                self.receive_response(index, call, link, failure)
+            }
+            Message::Review => self.review(index),
             Message::Enrol => self.call(index, CallKind::OwnSvid),
         }
     }
 
-    fn serve_queue(&mut self, at: usize) {
-        while let Some(&(agent, id, shed_at)) = self.servers[at].queue.front() {
-            let Server {
-                mode,
-                round_trip,
-                busy_until,
-                ..
-            } = self.servers[at];
-            match self.agents[agent]
-                .link(id)
-                .map(|link| link.is_for_statement)
-            {
-                None => {}
-                Some(_) if matches!(mode, Mode::Frozen | Mode::Partitioned) => return,
-                Some(_) if shed_at <= self.now || mode == Mode::Stopped => {
-                    self.tell(round_trip / 2, agent, Event::Failed(id, Failure::Dropped));
-                }
-                Some(_) if busy_until > self.now || mode == Mode::ShedsHandshakes => return,
-                Some(is_for_statement) => {
-                    self.servers[at].handshakes += 1;
-                    let event = match mode {
-                        _ if !is_for_statement => Event::Connected(id),
-                        Mode::ResetsAfterHandshake => Event::Failed(id, Failure::Dropped),
-                        _ => Event::Failed(id, Failure::StillUntrusted),
-                    };
-                    let delay = self.work(at, HANDSHAKE_COST) - round_trip / 2;
-                    self.tell(delay, agent, event);
-                }
+    /// Mirrors `ServerClient::call_as`.
+    fn receive_response(
+        &mut self,
+        index: usize,
+        id: CallId,
+        link: LinkId,
+        failure: Option<Failure>,
+    ) {
+        let agent = &mut self.agents[index];
+        let Some(&call) = agent.calls.iter().find(|call| call.id == id) else {
+            return;
+        };
+        let is_persistent = call.urgency == Urgency::Expiring || call.purpose == Purpose::Probe;
+        let result = match failure {
+            None => Ok(()),
+            Some(Failure::Overloaded(hint)) if !is_persistent => Err(Some(hint.as_millis() as Ms)),
+            Some(failure) => {
+                agent.is_call_denied |= matches!(failure, Failure::Denied(_));
+                return self.step(index, Event::RequestFailed(id, link, failure));
             }
-            self.servers[at].queue.pop_front();
+        };
+        self.end_call(index, id, Some(link));
+        self.record_result(index, call.purpose, result);
+    }
+
+    fn run_server(&mut self, at: usize) {
+        let server = &mut self.servers[at];
+        if matches!(server.mode, Mode::Frozen | Mode::Partitioned) || !server.cpu.tick(self.now) {
+            return;
+        }
+        while let Some(job) = self.servers[at]
+            .cpu
+            .run(|job| matches!(job, Job::Serve(one) if self.agents[one.agent].awaits(one)))
+        {
+            match job {
+                Job::Read(request) => self.admit(request),
+                Job::Serve(request) => self.serve(request),
+                Job::Refuse(request) => {
+                    let hint_max = if request.lane == Lane::Background {
+                        30_000
+                    } else {
+                        10_000
+                    };
+                    let hint = millis(hint_max / 2 + self.random(hint_max / 2));
+                    self.respond(request, Some(Failure::Overloaded(hint)));
+                }
+                Job::Taint(agent, remaining) => {
+                    self.receive_taint(agent);
+                    self.announce_taint(at, remaining);
+                }
+                job => self.finish_cluster_job(at, &job),
+            }
         }
     }
 
-    /// Returns the time until the response arrives.
-    fn work(&mut self, at: usize, cost: Ms) -> Ms {
-        let server = &mut self.servers[at];
-        server.busy_until = server.busy_until.max(self.now) + cost;
-        server.busy_until - self.now + server.round_trip
+    fn admit(&mut self, request: Request) {
+        let cost = match request.kind {
+            RequestKind::Measurement => return self.serve(request),
+            RequestKind::Handshake { .. } => cost::HANDSHAKE,
+            RequestKind::Stream => cost::REQUEST,
+            RequestKind::Call(..) if self.servers[request.server].member.is_stale => {
+                return self.serve(request);
+            }
+            RequestKind::Call(_, purpose) => purpose.cost(),
+        };
+        let work = Work {
+            job: Job::Serve(request),
+            cost,
+            is_routine: request.is_routine,
+        };
+        self.servers[request.server]
+            .cpu
+            .enqueue(self.now, request.lane, work);
+    }
+
+    fn serve(&mut self, request: Request) {
+        let server = &mut self.servers[request.server];
+        let mode = if server.member.is_stale {
+            Mode::Stale
+        } else {
+            server.mode
+        };
+        let presented = &mut self.agents[request.agent].presented_version;
+        let failure = match request.kind {
+            RequestKind::Handshake { is_for_statement } => {
+                server.handshakes += 1;
+                (is_for_statement && mode == Mode::ResetsAfterHandshake).then_some(Failure::Dropped)
+            }
+            // The agent reports the rejection of its previous SVID as a dropped link.
+            _ if request.svid_version < *presented => Some(Failure::Dropped),
+            RequestKind::Stream => {
+                *presented = request.svid_version;
+                failure_of(mode).filter(|_| mode != Mode::CannotIssue)
+            }
+            RequestKind::Call(..) if self.has_load && mode == Mode::Healthy => {
+                return self.cluster.propose(request);
+            }
+            _ => failure_of(mode),
+        };
+        self.respond(request, failure);
+    }
+
+    pub fn respond(&mut self, request: Request, failure: Option<Failure>) {
+        let delay = self.servers[request.server].round_trip / 2;
+        let link = request.link;
+        let message = match request.kind {
+            RequestKind::Handshake { is_for_statement } => Message::ToAgent(match failure {
+                Some(_) => Event::Failed(link, Failure::Dropped),
+                None if is_for_statement => Event::Failed(link, Failure::StillUntrusted),
+                None => Event::Connected(link),
+            }),
+            RequestKind::Stream => {
+                let event = match failure {
+                    None => Event::Stream(link, StreamHealth::Fresh),
+                    Some(Failure::Unavailable) => Event::Stream(link, StreamHealth::Stale),
+                    Some(failure) => Event::Failed(link, failure),
+                };
+                Message::OnStream(link, request.sent_at, event)
+            }
+            RequestKind::Measurement => {
+                let round_trip = millis(self.now + delay - request.sent_at);
+                Message::ToAgent(Event::Measured(
+                    link,
+                    failure.is_none().then_some(round_trip),
+                ))
+            }
+            RequestKind::Call(call, _) => Message::Response(call, link, failure),
+        };
+        // The agent checks a denial with a statement.
+        let trips = if matches!(failure, Some(Failure::Denied(_))) {
+            3
+        } else {
+            1
+        };
+        self.post(delay * trips, request.agent, message);
     }
 
     fn step(&mut self, index: usize, event: Event<usize>) {
-        let now = Duration::from_millis(self.now as u64);
-        for action in self.agents[index].machine.step(now, event) {
+        if let Some(server) = self.agents[index].server() {
+            self.servers[server].member.streams -= 1;
+        }
+        for action in self.agents[index].machine.step(millis(self.now), event) {
             self.perform(index, action);
+        }
+        if let Some(server) = self.agents[index].server() {
+            self.servers[server].member.streams += 1;
         }
         let agent = &mut self.agents[index];
         assert!(agent.links.len() <= agent.machine.servers.len() + 1);
@@ -388,40 +629,36 @@ impl Fleet {
             Action::CancelStream(id) => self.set_stream(index, id, None),
             Action::OpenStream(id) => {
                 self.set_stream(index, id, Some(self.now));
-                let Some((delay, mode)) = self.request(index, id) else {
-                    return;
-                };
-                let event = match (mode, failure_of(mode)) {
-                    (Mode::Stale, _) => Event::Stream(id, StreamHealth::Stale),
-                    (Mode::CannotIssue, _) | (_, None) => Event::Stream(id, StreamHealth::Fresh),
-                    (_, Some(failure)) => Event::Failed(id, failure),
-                };
-                self.post(delay, index, Message::OnStream(id, self.now, event));
+                self.send(index, id, RequestKind::Stream, Lane::Stream, false);
             }
             Action::Measure(id) => {
-                let (delay, mode) = self.request(index, id).unwrap_or((10_000, Mode::Frozen));
-                let round_trip =
-                    (mode == Mode::Healthy).then(|| Duration::from_millis(delay as u64));
-                self.tell(delay, index, Event::Measured(id, round_trip));
+                self.send(index, id, RequestKind::Measurement, Lane::Stream, false)
             }
-            Action::Send(call, id) => {
-                let Some((delay, mode)) = self.request(index, id) else {
-                    return;
-                };
-                match failure_of(mode) {
-                    Some(failure) => {
-                        self.tell(delay, index, Event::RequestFailed(call, id, failure))
+            Action::Send(id, link) => {
+                let call = agent.calls.iter_mut().find(|call| call.id == id).unwrap();
+                let lane = match call.urgency {
+                    _ if agent.svid_version == 0 => Lane::Anonymous,
+                    Urgency::Background if call.purpose == Purpose::OwnSvid => {
+                        Lane::BackgroundOwnSvid
                     }
-                    None => self.post(delay, index, Message::Response(call, id)),
-                }
+                    Urgency::Background => Lane::Background,
+                    _ if call.purpose == Purpose::OwnSvid => Lane::Expiring,
+                    Urgency::Expiring => Lane::Expiring,
+                    Urgency::Normal => Lane::Normal,
+                    Urgency::Deferrable => Lane::Deferrable,
+                };
+                let is_routine = std::mem::take(&mut call.is_routine);
+                let kind = RequestKind::Call(id, call.purpose);
+                self.send(index, link, kind, lane, is_routine);
             }
-            Action::GiveUp(_) => {
-                agent.call_result = Some(false);
+            Action::GiveUp(id) => {
                 agent.is_denied |= agent.is_call_denied;
-                // The caller does not back off, so that only the machine limits the attempts.
-                if !agent.has_svid {
-                    self.post(100, index, Message::Enrol);
-                }
+                let call = agent
+                    .calls
+                    .extract_if(.., |call| call.id == id)
+                    .next()
+                    .unwrap();
+                self.record_result(index, call.purpose, Err(None));
             }
             Action::Deny(_) => agent.is_denied = true,
         }
@@ -432,13 +669,36 @@ impl Fleet {
         links.find(|link| link.id == id).unwrap().stream = stream;
     }
 
-    /// Returns the delay of the response, if there is one.
-    fn request(&mut self, agent: usize, id: LinkId) -> Option<(Ms, Mode)> {
-        let server = self.agents[agent].link(id).unwrap().server;
-        self.servers[server].requests += 1;
-        let mode = self.servers[server].mode;
-        (!matches!(mode, Mode::Frozen | Mode::Partitioned))
-            .then(|| (self.work(server, REQUEST_COST), mode))
+    fn send(
+        &mut self,
+        agent: usize,
+        link: LinkId,
+        kind: RequestKind,
+        lane: Lane,
+        is_routine: bool,
+    ) {
+        let &Link {
+            server,
+            svid_version,
+            ..
+        } = self.agents[agent].link(link).unwrap();
+        let request = Request {
+            server,
+            lane,
+            is_routine,
+            kind,
+            agent,
+            link,
+            svid_version,
+            sent_at: self.now,
+        };
+        // TCP has its own handshake.
+        let trips = if lane == Lane::Handshake { 3 } else { 1 };
+        self.post(
+            self.servers[server].round_trip * trips / 2,
+            agent,
+            Message::ToServer(request),
+        );
     }
 
     fn connect(&mut self, index: usize, id: LinkId, address: usize, is_for_statement: bool) {
@@ -465,11 +725,17 @@ impl Fleet {
         agent.links.push(Link {
             id,
             server,
-            is_for_statement,
+            svid_version: agent.svid_version,
             stream: None,
         });
         self.tell(round_trip, index, Event::Accepted(id));
-        self.post(round_trip * 3 / 2, index, Message::Hello(id));
+        self.send(
+            index,
+            id,
+            RequestKind::Handshake { is_for_statement },
+            Lane::Handshake,
+            false,
+        );
     }
 
     /// Picks a healthy server, if there is one.
@@ -481,6 +747,10 @@ impl Fleet {
             count => healthy[self.random(count)],
         }
     }
+}
+
+const fn millis(time: Ms) -> Duration {
+    Duration::from_millis(time as u64)
 }
 
 const fn failure_of(mode: Mode) -> Option<Failure> {
