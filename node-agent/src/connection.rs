@@ -10,17 +10,21 @@ use mintmark_proto::{
     mintmark::agent::v1::agent_client::AgentClient, size_limits::AGENT_UPDATE_BYTES_MAX,
     urgency::Urgency,
 };
-use mintmark_runtime::{grpc::NewTlsConnection, network::Address};
+use mintmark_runtime::grpc::NewTlsConnection;
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, transport::Channel};
 
 use self::{
-    address_book::AddressBook,
+    address_book::{AddressBook, Endpoint},
     failure::Failure,
     machine::{CallId, CallKind, Event, LinkId},
+    timing::RETRY_MAX,
 };
 use crate::{
-    grpc_status::{is_about_agent_svid, is_svid_rejected, shutting_down},
+    code,
+    grpc_status::{
+        agent_denial, is_about_agent_svid, is_svid_rejected, mintmark_error_code, shutting_down,
+    },
     metrics::Metrics,
 };
 
@@ -45,8 +49,13 @@ pub type Assignment = Result<(LinkId, Connection), Status>;
 #[derive(Debug)]
 pub enum Command {
     SetSvidVersion(u64),
-    StartCall(CallId, CallKind<Address>, mpsc::UnboundedSender<Assignment>),
-    Report(Event<Address>),
+    StartCall(
+        CallId,
+        CallKind<Endpoint>,
+        Urgency,
+        mpsc::UnboundedSender<Assignment>,
+    ),
+    Report(Event<Endpoint>),
 }
 
 /// A client for all servers. Clones share state.
@@ -54,7 +63,7 @@ pub enum Command {
 pub struct ServerClient {
     pub addresses: AddressBook,
     /// The server that has or last had the update stream.
-    pub stream_server: watch::Sender<Option<Address>>,
+    pub stream_server: watch::Sender<Option<Endpoint>>,
     /// Increases with each new SVID of the agent, and is 0 while there is no valid one.
     svid_version: watch::Sender<u64>,
     commands: mpsc::UnboundedSender<Command>,
@@ -82,7 +91,7 @@ impl ServerClient {
 
     /// Returns the server that has or last had the update stream, or else the one that the agent tries first.
     #[must_use]
-    pub fn current(&self) -> Option<Address> {
+    pub fn current(&self) -> Option<Endpoint> {
         let server = self.stream_server.borrow().clone();
         server.or_else(|| self.addresses.first_choice())
     }
@@ -97,7 +106,8 @@ impl ServerClient {
         self.svid_version.subscribe()
     }
 
-    /// Replaces all connections, so that later calls present the agent's current SVID.
+    /// Replaces all connections, so that they present the agent's current SVID. Unless there is none, the stream's
+    /// connection carries calls until its replacement works.
     pub fn set_svid_version(&self, version: u64) {
         self.send(Command::SetSvidVersion(version));
         self.svid_version.send_replace(version);
@@ -115,19 +125,21 @@ impl ServerClient {
             .await
     }
 
-    /// Makes a call. Its request may be sent to several servers, so it must be idempotent.
+    /// Makes a call. Its request may be sent to several servers, so it must be idempotent. An [`Urgency::Background`]
+    /// request is at one server at a time. Dropping the future cancels the call.
     ///
     /// # Errors
     /// Returns the first error that is not specific to one server, or else the most significant one.
     pub async fn call_as<T, F>(
         &self,
-        kind: CallKind<Address>,
+        kind: CallKind<Endpoint>,
         urgency: Urgency,
         request: impl Fn(Connection) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
+        let is_for_own_svid = kind == CallKind::OwnSvid;
         let (mut call, mut assignments) = OpenCall::start(self, kind, urgency);
         let mut in_flight = FuturesUnordered::new();
         loop {
@@ -142,15 +154,34 @@ impl ServerClient {
                 },
                 assignment = assignments.recv() => {
                     let (link, connection) = call.accept(assignment)?;
+                    if urgency == Urgency::Background && !call.is_denied {
+                        in_flight.clear();
+                    }
                     self.metrics.hedged_calls.inc_by(u64::from(!in_flight.is_empty()));
                     let (svid_version, response) = (connection.svid_version, request(connection));
-                    in_flight.push(async move { (link, svid_version, response.await) });
+                    in_flight.push(async move {
+                        let status = match response.await {
+                            Ok(response) => return (link, svid_version, Ok(response)),
+                            Err(status) => status,
+                        };
+                        if !is_for_own_svid && is_svid_rejected(&status) {
+                            self.wait_for_replacement(svid_version).await;
+                        }
+                        (link, svid_version, Err(status))
+                    });
                 }
             }
         }
     }
 
-    pub fn report(&self, event: Event<Address>) {
+    /// A server can reject the agent's SVID while the response with the next one is in transit, or is being saved.
+    async fn wait_for_replacement(&self, svid_version: u64) {
+        let mut versions = self.watch_svid_version();
+        let replaced = versions.wait_for(|version| *version != svid_version);
+        drop(tokio::time::timeout(RETRY_MAX, replaced).await);
+    }
+
+    pub fn report(&self, event: Event<Endpoint>) {
         self.send(Command::Report(event));
     }
 
@@ -166,23 +197,25 @@ struct OpenCall<'a> {
     id: CallId,
     urgency: Urgency,
     error: Option<Status>,
+    is_denied: bool,
     answered_on: Option<LinkId>,
 }
 
 impl<'a> OpenCall<'a> {
     fn start(
         client: &'a ServerClient,
-        kind: CallKind<Address>,
+        kind: CallKind<Endpoint>,
         urgency: Urgency,
     ) -> (Self, mpsc::UnboundedReceiver<Assignment>) {
         let id = CallId(client.last_call.fetch_add(1, Relaxed));
         let (sender, assignments) = mpsc::unbounded_channel();
-        client.send(Command::StartCall(id, kind, sender));
+        client.send(Command::StartCall(id, kind, urgency, sender));
         let call = Self {
             client,
             id,
             urgency,
             error: None,
+            is_denied: false,
             answered_on: None,
         };
         (call, assignments)
@@ -202,7 +235,12 @@ impl<'a> OpenCall<'a> {
                 .report(Event::RequestFailed(self.id, link, Failure::Dropped));
             return Ok(());
         }
-        let failure = Failure::classify(&status);
+        self.is_denied |= agent_denial(&status).is_some();
+        let failure = match mintmark_error_code(&status) {
+            // This may overtake the end of the stream. It concerns the link, since its address may lead to other servers.
+            Some(code::SHUTTING_DOWN) => Failure::Dropped,
+            _ => Failure::classify(&status),
+        };
         let is_final = match failure {
             // Failing over would add handshakes to the overload. But servers shed urgent requests last, so this one is
             // unlikely to renew the SVID in time.

@@ -8,7 +8,7 @@ use futures_util::{
     StreamExt as _,
     stream::{BoxStream, once},
 };
-use mintmark_identity::{entropy::draw_u64, tls::SvidSource as _};
+use mintmark_identity::{entropy::draw_u64, spiffe_id::SpiffeId, tls::SvidSource as _};
 use mintmark_runtime::{
     grpc::status::describe_with_causes, network::Address, sleep::sleep_until_or_forever,
     task::periodic::LoopWaker,
@@ -29,6 +29,7 @@ use crate::{
     code,
     connection::{
         Assignment, Command, Connection,
+        address_book::Endpoint,
         failure::Failure,
         machine::{Action, CallId, Event, LinkId, Machine, StreamHealth},
         timing::{LINK_TIMEOUT, NEAR_MARGIN},
@@ -58,13 +59,13 @@ pub struct ConnectionTask {
 enum Outcome {
     Connected(Connection),
     Failed(LinkError),
-    Event(Event<Address>),
+    Event(Event<Endpoint>),
 }
 
 type Job<'a> = Option<BoxStream<'a, Outcome>>;
 
 struct OpenLink<'a> {
-    server: Address,
+    server: Endpoint,
     connection: Option<Connection>,
     /// Connects, or follows a stream.
     job: Job<'a>,
@@ -74,13 +75,14 @@ struct OpenLink<'a> {
 struct Driver<'a> {
     task: &'a ConnectionTask,
     updates: &'a UpdateStream,
-    machine: Machine<Address>,
+    machine: Machine<Endpoint>,
     started_at: Instant,
     svid_version: u64,
+    agent_id: Option<SpiffeId>,
     links: BTreeMap<LinkId, OpenLink<'a>>,
     calls: BTreeMap<CallId, mpsc::UnboundedSender<Assignment>>,
     /// The last error of each server since the last fresh stream.
-    errors: BTreeMap<Address, (Failure, Status)>,
+    errors: BTreeMap<Endpoint, (Failure, Status)>,
     has_logged_outage: bool,
 }
 
@@ -98,6 +100,7 @@ impl ConnectionTask {
             machine: Machine::new(draw_u64(&*updates.host.entropy), addresses.first_choice()),
             started_at: Instant::now(),
             svid_version: 0,
+            agent_id: None,
             links: BTreeMap::new(),
             calls: BTreeMap::new(),
             errors: BTreeMap::new(),
@@ -142,18 +145,28 @@ async fn next_outcome(links: &mut BTreeMap<LinkId, OpenLink<'_>>) -> (LinkId, Ou
 }
 
 impl<'a> Driver<'a> {
-    fn receive(&mut self, command: Command) -> Event<Address> {
+    fn receive(&mut self, command: Command) -> Event<Endpoint> {
         match command {
             Command::SetSvidVersion(version) => {
+                let agent_id = self
+                    .updates
+                    .own_svid
+                    .svid()
+                    .map(|own| own.spiffe_id().clone());
+                // The stream of another agent ID would deliver the wrong entries.
+                if self.agent_id != agent_id {
+                    self.agent_id = agent_id;
+                    self.step(Event::Identity { has_svid: false });
+                }
                 self.svid_version = version;
                 self.errors.clear();
                 Event::Identity {
                     has_svid: version != 0,
                 }
             }
-            Command::StartCall(call, kind, assignments) => {
+            Command::StartCall(call, kind, urgency, assignments) => {
                 self.calls.insert(call, assignments);
-                Event::CallStarted(call, kind)
+                Event::CallStarted(call, kind, urgency)
             }
             Command::Report(event) => {
                 if let Event::CallEnded(call, _) = &event {
@@ -164,7 +177,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn record(&mut self, id: LinkId, outcome: Outcome) -> Event<Address> {
+    fn record(&mut self, id: LinkId, outcome: Outcome) -> Event<Endpoint> {
         match (outcome, self.links.get_mut(&id)) {
             (Outcome::Event(event), _) => event,
             (Outcome::Connected(connection), Some(link)) => {
@@ -173,7 +186,12 @@ impl<'a> Driver<'a> {
                 Event::Connected(id)
             }
             (Outcome::Failed(LinkError { failure, status }), Some(link)) => {
-                if let Some(status) = status {
+                // The rejection of an earlier SVID says nothing about the current one.
+                let is_current = link
+                    .connection
+                    .as_ref()
+                    .is_none_or(|one| one.svid_version == self.svid_version);
+                if let Some(status) = status.filter(|_| is_current) {
                     let server = link.server.clone();
                     self.record_error(server, failure, status);
                 }
@@ -183,12 +201,10 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn record_error(&mut self, server: Address, failure: Failure, status: Status) {
+    fn record_error(&mut self, server: Endpoint, failure: Failure, status: Status) {
         tracing::debug!(%server, ?failure, reason = describe_with_causes(&status), "a server failed");
-        let has_other_stream = self
-            .machine
-            .stream()
-            .is_some_and(|(at, health)| *at != server && health == StreamHealth::Fresh);
+        let has_other_stream =
+            self.machine.is_settled() && self.machine.stream().is_some_and(|(at, _)| *at != server);
         if is_svid_rejected(&status) && !has_other_stream {
             self.updates.request_new_svid(self.svid_version);
         }
@@ -212,16 +228,20 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn step(&mut self, event: Event<Address>) {
+    fn step(&mut self, event: Event<Endpoint>) {
         let before = self
             .machine
             .stream()
             .map(|(server, health)| (server.clone(), health));
+        let was_settled = self.machine.is_settled();
         for action in self.machine.step(self.started_at.elapsed(), event) {
             self.perform(action);
         }
         if self.machine.stream() != before.as_ref().map(|(server, health)| (server, *health)) {
             self.publish_stream(before.map(|(_, health)| health));
+        } else if self.machine.is_settled() && !was_settled {
+            // The stream of a new SVID has replaced the previous one, at the same server.
+            self.publish_stream(None);
         }
         if self.machine.is_cut_off() {
             self.report_outage();
@@ -229,7 +249,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Returns `None` if the action's link or call has already ended.
-    fn perform(&mut self, action: Action<Address>) -> Option<()> {
+    fn perform(&mut self, action: Action<Endpoint>) -> Option<()> {
         match action {
             Action::Connect {
                 link,
@@ -244,7 +264,7 @@ impl<'a> Driver<'a> {
                 link.job = Some(follow_stream(
                     self.updates,
                     id,
-                    link.server.clone(),
+                    link.server.name.clone(),
                     channel,
                 ));
             }
@@ -271,7 +291,7 @@ impl<'a> Driver<'a> {
         Some(())
     }
 
-    fn connect(&mut self, id: LinkId, server: Address, fetch_statement: bool) {
+    fn connect(&mut self, id: LinkId, server: Endpoint, fetch_statement: bool) {
         let attempt = Attempt::<'a> {
             connector: &self.task.connector,
             link: id,

@@ -24,9 +24,7 @@ use mintmark_proto::mintmark::{
     audit::v1::Leaf,
 };
 use mintmark_proto::urgency::Urgency;
-use mintmark_runtime::{
-    backoff::random_fraction, error_text::describe_with_causes, network::Address,
-};
+use mintmark_runtime::{backoff::random_fraction, error_text::describe_with_causes};
 use mintmark_tlog::{leaf_hash, note::NoteVerifier, offline::OfflineProof};
 use prost::Message as _;
 use tokio::sync::{Mutex, mpsc};
@@ -36,7 +34,7 @@ use tonic::Code;
 use crate::{
     cache::AgentCache,
     code,
-    connection::{ServerClient, agent_client, machine::CallKind},
+    connection::{ServerClient, address_book::Endpoint, agent_client, machine::CallKind},
     issuer::IssuedChain,
     metrics::Metrics,
     pinning::{PinnedTrustDomainKey, statement_status},
@@ -261,7 +259,7 @@ impl AuditLogChecker {
     }
 
     /// Returns all servers. The one that probably issued the SVID comes last.
-    fn servers_to_query(&self) -> Vec<Address> {
+    fn servers_to_query(&self) -> Vec<Endpoint> {
         let (all, current) = (self.servers.addresses.by_affinity(), self.servers.current());
         let mut all: Vec<_> = all.into_iter().map(|server| server.address).collect();
         all.sort_by_key(|server| Some(server) == current.as_ref());
@@ -300,7 +298,7 @@ impl AuditLogChecker {
         }
     }
 
-    async fn ask(&self, server: &Address, expected: &ExpectedLeaf) -> CheckResult {
+    async fn ask(&self, server: &Endpoint, expected: &ExpectedLeaf) -> CheckResult {
         let request = ProveIssuanceRequest {
             leaf: Some(expected.leaf),
         };
@@ -337,7 +335,7 @@ impl AuditLogChecker {
     /// Classifies a missing leaf, after refetching the server's epoch in case the cluster was just restored.
     async fn missing(
         &self,
-        server: &Address,
+        server: &Endpoint,
         expected: &ExpectedLeaf,
         problem: String,
     ) -> CheckResult {
@@ -348,7 +346,7 @@ impl AuditLogChecker {
     }
 
     /// Returns the audit log's public key for this epoch.
-    async fn log_key(&self, server: &Address, epoch: u64) -> Result<String, String> {
+    async fn log_key(&self, server: &Endpoint, epoch: u64) -> Result<String, String> {
         let mut known = self.log_key.lock().await;
         if let Some((of, key)) = &*known
             && *of == epoch
@@ -364,7 +362,7 @@ impl AuditLogChecker {
     }
 
     /// A server's epoch, and the public key of its log.
-    async fn ask_log_key(&self, server: &Address) -> Result<(u64, String), String> {
+    async fn ask_log_key(&self, server: &Endpoint) -> Result<(u64, String), String> {
         let fetching = self.servers.call_as(
             CallKind::To(server.clone()),
             Urgency::Deferrable,

@@ -177,8 +177,9 @@ impl UpdateStream {
         }
     }
 
-    /// Returns true if the agent's own SVID was signed by a tainted authority. Replacing the SVID opens a new stream.
-    fn is_own_tainted(&self) -> bool {
+    /// Returns true if a tainted authority may have signed this version of the agent's SVID. Its revocation would end
+    /// the stream, so only the stream of the new SVID reports that the agent is done.
+    fn is_own_tainted(&self, svid_version: u64) -> bool {
         let state = self.cache.current();
         let Some(own_svid) = self
             .own_svid
@@ -191,7 +192,8 @@ impl UpdateStream {
         let now = self.host.clock.now();
         let authority =
             verify::own_svid_authority_id(&chain, &self.trust.current_authorities(), now);
-        authority.is_none_or(|id| state.tainted_authorities.contains_key(&id))
+        svid_version != self.servers.svid_version()
+            || authority.is_none_or(|id| state.tainted_authorities.contains_key(&id))
     }
 
     /// Notifies once per version, so that the replacement's backoff applies.

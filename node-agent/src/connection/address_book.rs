@@ -1,11 +1,11 @@
-//! The servers' configured and advertised addresses, and the IP address at which each name last worked.
+//! The servers' configured and advertised addresses, and the IP addresses of each name. The one that last worked is saved.
 //!
 //! The file is not part of the sealed cache, whose key does not survive a reboot. It needs no protection, because an
 //! address confers no trust.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    fmt, io,
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -20,6 +20,24 @@ use tokio::sync::watch;
 use super::machine::ServerAddress;
 use crate::code;
 
+/// How many addresses of a DNS answer are used.
+const RESOLVED_MAX: usize = 8;
+
+/// One of the IP addresses of a server's name. It is a position rather than the address itself, so that each attempt can
+/// use a current DNS answer, and an idle agent needs none.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Endpoint {
+    pub name: Address,
+    /// An index into [`AddressBook::ips`].
+    pub position: usize,
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.name, formatter)
+    }
+}
+
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 struct SavedAddresses {
@@ -31,6 +49,16 @@ struct SavedAddresses {
 pub struct Addresses {
     configured: Vec<Address>,
     saved: SavedAddresses,
+    resolved: BTreeMap<Address, Vec<IpAddr>>,
+}
+
+impl Addresses {
+    fn ips(&self, name: &Address) -> Vec<IpAddr> {
+        let mut ips = self.resolved.get(name).cloned().unwrap_or_default();
+        let last_working = self.saved.last_working.get(&name.to_string());
+        ips.extend(last_working.filter(|ip| !ips.contains(ip)));
+        ips
+    }
 }
 
 /// Clones share state.
@@ -61,7 +89,11 @@ impl AddressBook {
             file,
             affinity_seed: draw_u64(&*host.entropy),
             loaded: saved.clone(),
-            addresses: watch::Sender::new(Addresses { configured, saved }),
+            addresses: watch::Sender::new(Addresses {
+                configured,
+                saved,
+                resolved: BTreeMap::new(),
+            }),
         }
     }
 
@@ -72,24 +104,46 @@ impl AddressBook {
 
     /// An empty list means that the agent has not received one.
     pub fn set_advertised(&self, advertised: &[String]) {
-        self.addresses
-            .send_if_modified(|Addresses { configured, saved }| {
+        self.addresses.send_if_modified(
+            |Addresses {
+                 configured,
+                 saved,
+                 resolved,
+             }| {
                 if advertised.is_empty() || saved.advertised == advertised {
                     return false;
                 }
                 saved.advertised = advertised.to_vec();
-                saved.last_working.retain(|name, _| {
+                let is_known = |name: &String| {
                     advertised.contains(name)
                         || configured.iter().any(|one| one.to_string() == *name)
-                });
+                };
+                saved.last_working.retain(|name, _| is_known(name));
+                resolved.retain(|name, _| is_known(&name.to_string()));
                 true
-            });
+            },
+        );
     }
 
+    /// Returns the last DNS answer for a name, followed by the address that last worked.
     #[must_use]
-    pub fn last_working(&self, server: &Address) -> Option<IpAddr> {
-        let all = self.addresses.borrow();
-        all.saved.last_working.get(&server.to_string()).copied()
+    pub fn ips(&self, name: &Address) -> Vec<IpAddr> {
+        self.addresses.borrow().ips(name)
+    }
+
+    /// Records a DNS answer. Known addresses keep their order, because resolvers rotate them.
+    pub fn set_resolved(&self, name: &Address, answer: &[IpAddr]) {
+        self.addresses.send_if_modified(|all| {
+            let count = all.ips(name).len();
+            let ips = all.resolved.entry(name.clone()).or_default();
+            ips.retain(|ip| answer.contains(ip));
+            for ip in answer {
+                if ips.len() < RESOLVED_MAX && !ips.contains(ip) {
+                    ips.push(*ip);
+                }
+            }
+            all.ips(name).len() != count
+        });
     }
 
     /// Records the IP address at which a server was authenticated.
@@ -102,31 +156,47 @@ impl AddressBook {
     /// Returns all addresses in this agent's order of preference.
     ///
     /// With rendezvous hashing, a new server takes over its share of the agents, and all others stay. Advertised addresses
-    /// come first, because an alias would give a server a double share.
+    /// come first, because an alias would give a server a double share. A name's further IP addresses come after the other
+    /// names, because they may lead to the same server.
     #[must_use]
-    pub fn by_affinity(&self) -> Vec<ServerAddress<Address>> {
+    pub fn by_affinity(&self) -> Vec<ServerAddress<Endpoint>> {
         let all = self.addresses.borrow();
         let advertised = all.saved.advertised.iter();
         let advertised: Vec<Address> = advertised.filter_map(|text| text.parse().ok()).collect();
         let unique: BTreeSet<_> = all.configured.iter().chain(&advertised).collect();
-        let mut addresses = Vec::from_iter(unique);
-        addresses.sort_by_cached_key(|one| (!advertised.contains(one), self.affinity(one)));
-        let describe = |address: &Address| ServerAddress {
-            address: address.clone(),
-            may_be_balancer: advertised.len() != 1
-                && advertised.iter().filter(|one| *one == address).count() != 1,
-        };
-        addresses.into_iter().map(describe).collect()
+        let mut servers = Vec::new();
+        for name in unique {
+            let may_be_balancer =
+                advertised.len() != 1 && advertised.iter().filter(|one| *one == name).count() != 1;
+            servers.extend(
+                (0..all.ips(name).len().max(1)).map(|position| ServerAddress {
+                    address: Endpoint {
+                        name: name.clone(),
+                        position,
+                    },
+                    may_be_balancer,
+                    is_alternate: position > 0,
+                }),
+            );
+        }
+        servers.sort_by_cached_key(|server| {
+            let Endpoint { name, position } = &server.address;
+            (!advertised.contains(name), *position, self.affinity(name))
+        });
+        servers
     }
 
     /// Returns a configured address, because a firewall may block the advertised ones.
     #[must_use]
-    pub fn first_choice(&self) -> Option<Address> {
+    pub fn first_choice(&self) -> Option<Endpoint> {
         let all = self.addresses.borrow();
         all.configured
             .iter()
             .min_by_key(|one| self.affinity(one))
-            .cloned()
+            .map(|name| Endpoint {
+                name: name.clone(),
+                position: 0,
+            })
     }
 
     fn affinity(&self, server: &Address) -> [u8; 32] {

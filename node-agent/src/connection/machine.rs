@@ -2,22 +2,25 @@
 //! has the diagram.
 //!
 //! - A *link* is one connection. The update stream has one, and each address has at most one other.
-//! - The stream, the calls and the survey only state which servers they need. `search` opens all links.
-//! - A stream is kept until a better one has delivered its first message, so a false alarm disconnects nothing.
+//! - The stream, the calls and the survey only state which servers they need. `search` opens all links, within `budget`.
+//! - A stream is kept until a better one has delivered its first message, so neither a false alarm nor a new SVID
+//!   disconnects anything.
 //! - An agent with a fresh stream to its best server sets no timer.
 
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::backoff::Backoff;
 
 pub use self::calls::CallKind;
-use self::{calls::Call, survey::Survey};
+use self::{budget::Budget, calls::Call, survey::Survey};
 use super::{
     failure::Failure,
-    timing::{BUSY_PATIENCE, BUSY_STEP, LINK_TIMEOUT, RETRY, RETRY_FIRST, jittered},
+    timing::{BUSY_STEP, LINK_TIMEOUT, RETRY, RETRY_FIRST, jittered},
 };
 use crate::cache::state::AgentDenial;
 
+mod budget;
 mod calls;
 mod retry;
 mod search;
@@ -37,6 +40,8 @@ pub struct ServerAddress<A> {
     pub address: A,
     /// Whether another connection to this address might reach another server.
     pub may_be_balancer: bool,
+    /// Whether this is a further IP address of a name. It has no vote on a denial, since it may be the same server.
+    pub is_alternate: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,7 +57,8 @@ pub enum StreamHealth {
 pub enum Event<A> {
     /// All addresses, in the order in which this agent prefers equally near servers.
     Servers(Vec<ServerAddress<A>>),
-    /// The agent's SVID has changed, which outdates all links.
+    /// The agent's SVID has changed, which closes all links. If there is a new one, the stream's link stays until it is
+    /// replaced.
     Identity {
         has_svid: bool,
     },
@@ -69,7 +75,7 @@ pub enum Event<A> {
     Failed(LinkId, Failure),
     /// The round-trip time, or `None` if the server is not ready.
     Measured(LinkId, Option<Duration>),
-    CallStarted(CallId, CallKind<A>),
+    CallStarted(CallId, CallKind<A>, Urgency),
     RequestFailed(CallId, LinkId, Failure),
     /// The call got its response on this link, or was abandoned.
     CallEnded(CallId, Option<LinkId>),
@@ -117,6 +123,15 @@ impl Link {
     const fn is_connected(&self) -> bool {
         matches!(self.phase, Phase::Ready | Phase::OpeningStream)
     }
+
+    /// The kernel accepts connections even for a hung server, so only the steps after that depend on its load.
+    const fn is_being_established(&self) -> bool {
+        matches!(self.phase, Phase::Handshaking | Phase::FetchingStatement)
+    }
+
+    fn has_queued(&self, now: Time) -> bool {
+        self.is_being_established() && self.progress_at + BUSY_STEP < now
+    }
 }
 
 /// The recent failures of one address.
@@ -125,8 +140,6 @@ struct FailureHistory {
     last: Option<Failure>,
     backoff: Backoff,
     retry_at: Time,
-    /// Consecutive connections that were accepted in vain.
-    wasted_handshakes: u32,
     /// Connections that ended between the handshake and the first response, since the last statement.
     resets: u32,
 }
@@ -136,7 +149,6 @@ impl FailureHistory {
         last: None,
         backoff: RETRY,
         retry_at: Time::ZERO,
-        wasted_handshakes: 0,
         resets: 0,
     };
 }
@@ -145,10 +157,9 @@ impl FailureHistory {
 struct Server<A> {
     address: A,
     may_be_balancer: bool,
+    is_alternate: bool,
     link: Option<Link>,
     failures: FailureHistory,
-    /// Extends the waits for a server that is slowly enrolling this agent, until it fails or the agent has a stream.
-    extra_patience: Duration,
     /// The last round-trip time, and when it was measured.
     round_trip: Option<(Duration, Time)>,
 }
@@ -159,6 +170,8 @@ struct Stream<A> {
     address: A,
     health: StreamHealth,
     opened_at: Time,
+    /// Whether its link presented an earlier SVID of the agent.
+    is_outdated: bool,
 }
 
 /// The connection state of one agent. `A` is the type of an address.
@@ -171,8 +184,9 @@ pub struct Machine<A> {
     preferred: Option<A>,
     /// No stream is requested before this time.
     search_at: Time,
-    /// The next turn of the addresses that keep wasting handshakes.
-    shared_retry_at: Time,
+    /// When the agent last had a fresh stream.
+    fresh_at: Time,
+    budget: Budget,
     /// A denial, and when it takes effect unless a server contradicts it.
     denial: Option<(AgentDenial, Time)>,
     calls: BTreeMap<CallId, Call<A>>,
@@ -193,7 +207,8 @@ impl<A: Clone + Eq> Machine<A> {
             stream: None,
             preferred: first_choice,
             search_at: Time::ZERO,
-            shared_retry_at: Time::ZERO,
+            fresh_at: Time::ZERO,
+            budget: Budget::FULL,
             denial: None,
             calls: BTreeMap::new(),
             survey: Survey::IDLE,
@@ -209,6 +224,9 @@ impl<A: Clone + Eq> Machine<A> {
     pub fn step(&mut self, now: Time, event: Event<A>) -> Vec<Action<A>> {
         self.now = now;
         self.wake_at.set(None);
+        if self.has_fresh_stream() {
+            self.fresh_at = now;
+        }
         self.forget_old_failures();
         self.apply(event);
         self.expire_links();
@@ -251,7 +269,10 @@ impl<A: Clone + Eq> Machine<A> {
         match event {
             Event::Servers(addresses) => self.set_servers(addresses),
             Event::Identity { has_svid } => self.set_identity(has_svid),
-            Event::Accepted(link) => self.record_progress(link, Phase::Handshaking),
+            Event::Accepted(link) => {
+                self.budget.spend(self.now);
+                self.record_progress(link, Phase::Handshaking);
+            }
             Event::StatementRequested(link) => self.record_progress(link, Phase::FetchingStatement),
             Event::Connected(link) => self.record_progress(link, Phase::Ready),
             Event::Stream(link, health) => self.record_health(link, health),
@@ -261,7 +282,7 @@ impl<A: Clone + Eq> Machine<A> {
             },
             Event::Failed(link, failure) => self.record_failure(link, failure),
             Event::Measured(link, round_trip) => self.record_measurement(link, round_trip),
-            Event::CallStarted(call, kind) => self.start_call(call, kind),
+            Event::CallStarted(call, kind, urgency) => self.start_call(call, kind, urgency),
             Event::RequestFailed(call, link, failure) => self.fail_request(call, link, failure),
             Event::CallEnded(call, link) => self.end_call(call, link),
             Event::Timer => {}
@@ -276,11 +297,9 @@ impl<A: Clone + Eq> Machine<A> {
             self.servers.push(Server {
                 address: new.address,
                 may_be_balancer: new.may_be_balancer,
+                is_alternate: new.is_alternate,
                 link: known.as_ref().and_then(|known| known.link),
                 round_trip: known.as_ref().and_then(|known| known.round_trip),
-                extra_patience: known
-                    .as_ref()
-                    .map_or(Duration::ZERO, |known| known.extra_patience),
                 failures: known.map_or(FailureHistory::NONE, |known| known.failures),
             });
         }
@@ -292,7 +311,14 @@ impl<A: Clone + Eq> Machine<A> {
 
     fn set_identity(&mut self, has_svid: bool) {
         (self.has_svid, self.denial, self.search_at) = (has_svid, None, Time::ZERO);
-        self.replace_stream(None);
+        if has_svid {
+            self.budget.grant_handshake(self.now);
+        }
+        let kept = self.stream.take_if(|_| has_svid);
+        self.replace_stream(kept.map(|stream| Stream {
+            is_outdated: true,
+            ..stream
+        }));
         // The previous SVID may have caused the failures.
         for server in &mut self.servers {
             server.failures = FailureHistory::NONE;
@@ -320,11 +346,11 @@ impl<A: Clone + Eq> Machine<A> {
         {
             return;
         }
-        let server = &mut self.servers[index];
-        let was_slow = |link: Link| link.progress_at + BUSY_STEP < self.now;
-        // The kernel accepts connections even for a hung server, so that step proves nothing.
-        if !self.has_svid && phase != Phase::Handshaking && server.link.is_some_and(was_slow) {
-            server.extra_patience = BUSY_PATIENCE;
+        if self.servers[index]
+            .link
+            .is_some_and(|link| link.has_queued(self.now))
+        {
+            self.budget.record_slowness(self.now);
         }
         self.set_phase(index, phase);
         // The server is running, so it is the best guess if the agent's SVID changes next.
@@ -345,20 +371,24 @@ impl<A: Clone + Eq> Machine<A> {
         let Some(stream) = self.stream.as_mut().filter(|stream| stream.link == link) else {
             return;
         };
-        stream.health = health;
-        if health == StreamHealth::Fresh {
-            (self.preferred, self.denial) = (Some(stream.address.clone()), None);
-        } else {
-            self.preferred = None;
-            self.search_at = self.after(RETRY_FIRST);
+        let previous = std::mem::replace(&mut stream.health, health);
+        if previous == StreamHealth::Silent && health != previous {
+            self.budget.record_slowness(self.now);
+        }
+        self.preferred = (health == StreamHealth::Fresh).then(|| stream.address.clone());
+        match health {
+            StreamHealth::Fresh => {
+                self.denial = None;
+                self.search_at = Time::ZERO;
+            }
+            StreamHealth::Stale => self.search_at = self.after(RETRY_FIRST),
+            // A fleet's false alarms would delay more heartbeats, and so sustain the overload that caused them.
+            StreamHealth::Silent => self.search_at = self.budget.busy_until(),
         }
     }
 
     fn adopt_stream(&mut self, index: usize, link: LinkId, health: StreamHealth) {
-        // From now on, withdrawals depend on a prompt failover.
-        for server in &mut self.servers {
-            server.extra_patience = Duration::ZERO;
-        }
+        self.budget.end_pause();
         let server = &mut self.servers[index];
         // The backoff remains, in case the stream ends again at once.
         (server.link, server.failures.last) = (None, None);
@@ -367,14 +397,18 @@ impl<A: Clone + Eq> Machine<A> {
             address: server.address.clone(),
             health,
             opened_at: self.now,
+            is_outdated: false,
         };
         if health == StreamHealth::Fresh {
-            self.repeat_stranded_calls(&stream.address);
+            self.repeat_stranded_calls(link, &stream.address);
             self.replace_stream(Some(stream));
         } else {
             self.stream = Some(stream);
         }
         self.schedule_survey();
+        if self.budget.was_busy_recently(self.now) {
+            self.postpone_survey();
+        }
     }
 
     /// Returns the link of an ended stream to its server, and returns the stream.
@@ -382,7 +416,7 @@ impl<A: Clone + Eq> Machine<A> {
         let stream = self.stream.take_if(|stream| stream.link == link)?;
         let mut servers = self.servers.iter_mut();
         match servers.find(|one| one.address == stream.address && one.link.is_none()) {
-            Some(server) => {
+            Some(server) if !stream.is_outdated => {
                 server.link = Some(Link {
                     id: link,
                     phase: Phase::Ready,
@@ -390,7 +424,7 @@ impl<A: Clone + Eq> Machine<A> {
                     has_responded: true,
                 });
             }
-            None => self.actions.push(Action::Close(link)),
+            _ => self.actions.push(Action::Close(link)),
         }
         Some(stream)
     }
@@ -399,8 +433,7 @@ impl<A: Clone + Eq> Machine<A> {
         for index in 0..self.servers.len() {
             let Server { link, failures, .. } = self.servers[index];
             let Some(link) = link else { continue };
-            let timeout = LINK_TIMEOUT + self.servers[index].extra_patience;
-            if !self.has_passed(link.progress_at.max(failures.retry_at) + timeout) {
+            if !self.has_passed(link.progress_at.max(failures.retry_at) + LINK_TIMEOUT) {
                 continue;
             }
             if link.phase == Phase::Ready {
@@ -436,6 +469,17 @@ impl<A: Clone + Eq> Machine<A> {
 
     fn has_fresh_stream(&self) -> bool {
         matches!(&self.stream, Some(stream) if stream.health == StreamHealth::Fresh)
+    }
+
+    /// Returns the stream, unless it must be replaced because the agent has a new SVID.
+    fn current_stream(&self) -> Option<&Stream<A>> {
+        self.stream.as_ref().filter(|stream| !stream.is_outdated)
+    }
+
+    /// Returns true if the agent needs no other stream.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.has_fresh_stream() && self.current_stream().is_some()
     }
 
     /// Returns true if `time` has come, and otherwise arranges a timer for it. A decision that waits for a time

@@ -1,10 +1,11 @@
 //! The timers of the agent's connections. None depends on the size of the fleet.
 //!
 //! A withdrawal must arrive within 5 s of a server's failure. Noticing the failure takes 3.5 s (`sync::heartbeats`), and
-//! [`RETRY_FIRST`] and [`STAGGER`] share the rest with three round trips.
+//! [`FAILOVER_STAGGER`] shares the rest with three round trips, or four for a ban.
 
 use std::time::Duration;
 
+use mintmark_proto::urgency::BACKGROUND_WAIT_MAX;
 use mintmark_runtime::backoff::Backoff;
 
 /// The first delay after a failure. It also spreads the agents of a failed server.
@@ -18,24 +19,38 @@ pub const SLOW_RETRY: Backoff = Backoff::new(RETRY_FIRST, Duration::from_secs(30
 
 /// The head start of an attempt over the next one. It exceeds an intercontinental round trip.
 pub const STAGGER: Duration = Duration::from_millis(500);
-/// How long a link may make no progress. A server answers or sheds a handshake in under half of this time, so an agent
-/// never abandons one that the server is about to pay for.
+/// The head start of a TCP connection after a missed heartbeat. A ban needs the responses of two servers, and a more
+/// distant node has no time to ask them in turn.
+pub const FAILOVER_STAGGER: Duration = Duration::from_millis(100);
+/// How long a link may make no progress. A server starts or sheds a handshake or a call in under half of this time, so an
+/// agent never abandons or repeats one that the server is about to pay for.
 pub const LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other servers have to contradict a denial. It allows for connecting at a round-trip time of 300 ms.
 pub const CONTRADICTION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// A server that completes a handshake or a statement only after this time is busy rather than distant.
+/// The budget gains one handshake or duplicate request in this time.
+pub const BUDGET_INTERVAL: Duration = Duration::from_secs(2);
+/// A server that completes or closes a handshake only after this time is busy rather than distant or dead.
 pub const BUSY_STEP: Duration = Duration::from_secs(1);
-/// How much longer an enrolling agent waits for a busy server. The guarantees allow this delay under overload.
-pub const BUSY_PATIENCE: Duration = Duration::from_secs(6);
+/// How long the servers then count as busy. It delays a failover by under 6 s, as the guarantees allow under overload.
+pub const BUSY_PERIOD: Duration = Duration::from_secs(9);
+/// How long an agent opens no connection after a server has shed one.
+pub const SHED_PAUSE: Backoff = Backoff::new(BUSY_STEP, LINK_TIMEOUT);
 
-/// How long a call waits for one server before it also tries another. A commit across regions takes up to 1.5 s.
+/// How long after the loss of the stream a call waits for the next one, although every address has failed.
+pub const RECONNECTION_WAIT: Duration = Duration::from_secs(5);
+/// How long a call waits for a server without heartbeats before it also tries another. A commit across regions takes up
+/// to 1.5 s.
 pub const CALL_PATIENCE: Duration = Duration::from_secs(4);
 /// How long a call waits for its first connection, and then for a response. It outlasts an election.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same for a call that a server may park.
+pub const BACKGROUND_TIMEOUT: Duration = BACKGROUND_WAIT_MAX.saturating_add(CALL_TIMEOUT);
 
 /// The longest delay before looking for a nearer server, so that moves do not compete with a fleet's reconnection.
 pub const SURVEY_DELAY: Duration = Duration::from_secs(90);
+/// The same if the servers were busy, because their load would look like distance.
+pub const BUSY_SURVEY_DELAY: Duration = Duration::from_secs(600);
 /// Round-trip times that differ by at most 25% plus this margin are considered equal.
 pub const NEAR_MARGIN: Duration = Duration::from_millis(5);
 /// Older round-trip times are measured again by the next survey.

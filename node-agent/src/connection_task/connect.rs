@@ -9,7 +9,6 @@ use mintmark_proto::statement::StatementError;
 use mintmark_runtime::{
     error_text::describe_with_causes,
     grpc::{ChannelOptions, NewTlsConnection, single_connection_channel},
-    network::Address,
 };
 use tonic::{Status, transport::Channel};
 
@@ -17,9 +16,10 @@ use super::dialer::Dialer;
 use crate::{
     connection::{
         Connection,
+        address_book::Endpoint,
         failure::Failure,
         machine::{Event, LinkId},
-        timing::{CALL_TIMEOUT, RETRY_FIRST},
+        timing::{BACKGROUND_TIMEOUT, CALL_TIMEOUT, RETRY_FIRST},
     },
     grpc_status::overload_delay,
     server_tls::ClientTls,
@@ -69,7 +69,7 @@ impl Connector {
 pub struct Attempt<'a> {
     pub connector: &'a Connector,
     pub link: LinkId,
-    pub server: Address,
+    pub server: Endpoint,
     pub svid_version: u64,
 }
 
@@ -82,10 +82,6 @@ struct Handshake {
 impl Attempt<'_> {
     pub async fn run(self, fetch_statement: bool) -> Result<Connection, LinkError> {
         let updates = &self.connector.updates;
-        // A statement must come from the host whose handshake has just failed.
-        if !fetch_statement {
-            self.connector.dialer.start_attempt(&self.server);
-        }
         let mut handshake = None;
         if fetch_statement || !updates.trust.is_usable(updates.host.clock.now()) {
             handshake = self.fetch_bundle().await?;
@@ -94,9 +90,11 @@ impl Attempt<'_> {
             Some(handshake) => handshake,
             None => self.handshake(&self.connector.verified_tls).await?,
         };
-        self.connector.dialer.record_authenticated(&self.server);
         if let Some(ip) = handshake.ip {
-            updates.servers.addresses.set_last_working(&self.server, ip);
+            updates
+                .servers
+                .addresses
+                .set_last_working(&self.server.name, ip);
         }
         Ok(Connection {
             channel: handshake.channel,
@@ -107,8 +105,7 @@ impl Attempt<'_> {
 
     async fn handshake(&self, tls: &ClientTls) -> Result<Handshake, LinkError> {
         let (servers, server) = (&self.connector.updates.servers, &self.server);
-        let last_working = servers.addresses.last_working(server);
-        let dialed = self.connector.dialer.dial(server, last_working).await;
+        let dialed = self.connector.dialer.dial(server, &servers.addresses).await;
         let (stream, ip) = dialed.map_err(|error| LinkError {
             failure: match error.kind() {
                 io::ErrorKind::TimedOut => Failure::TimedOut,
@@ -120,11 +117,12 @@ impl Attempt<'_> {
         let options = ChannelOptions {
             // The machine's timeouts come first.
             connect_timeout: CALL_TIMEOUT,
+            response_timeout: BACKGROUND_TIMEOUT + CALL_TIMEOUT,
             keep_alive_interval: KEEP_ALIVE,
             keep_alive_timeout: KEEP_ALIVE,
             ..ChannelOptions::default()
         };
-        let secured = single_connection_channel(stream, server, &tls.0, options).await;
+        let secured = single_connection_channel(stream, &server.name, &tls.0, options).await;
         let (channel, tls) = secured.map_err(|error| self.status(error))?;
         Ok(Handshake { channel, tls, ip })
     }

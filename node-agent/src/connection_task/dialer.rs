@@ -7,7 +7,10 @@ use mintmark_runtime::network::{Address, BoxStream, Network};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::connection::timing::{RETRY_MAX, STAGGER};
+use crate::connection::{
+    address_book::{AddressBook, Endpoint},
+    timing::{RETRY_MAX, STAGGER},
+};
 
 type Lookup = BoxFuture<'static, io::Result<Vec<IpAddr>>>;
 
@@ -15,15 +18,6 @@ pub struct Dialer {
     network: Arc<dyn Network>,
     /// Lookups that were too slow for one attempt. The next attempt uses their result, and so finds a server that moved.
     slow_lookups: Mutex<BTreeMap<Address, Lookup>>,
-    /// The last result for each name, which replaces a slow lookup.
-    answers: Mutex<BTreeMap<Address, Vec<IpAddr>>>,
-    last_attempts: Mutex<BTreeMap<Address, LastAttempt>>,
-}
-
-#[derive(Default)]
-struct LastAttempt {
-    prefers_last_working: bool,
-    is_unauthenticated: bool,
 }
 
 impl Dialer {
@@ -31,76 +25,50 @@ impl Dialer {
         Self {
             network,
             slow_lookups: Mutex::default(),
-            answers: Mutex::default(),
-            last_attempts: Mutex::default(),
-        }
-    }
-
-    /// Attempts alternate between DNS and the last working address until one authenticates a server, because either may
-    /// lead to another host that accepts connections.
-    pub fn start_attempt(&self, server: &Address) {
-        let mut attempts = self.last_attempts.lock();
-        let last = attempts.entry(server.clone()).or_default();
-        last.prefers_last_working = last.is_unauthenticated && !last.prefers_last_working;
-        last.is_unauthenticated = true;
-    }
-
-    pub fn record_authenticated(&self, server: &Address) {
-        if let Some(last) = self.last_attempts.lock().get_mut(server) {
-            last.is_unauthenticated = false;
         }
     }
 
     /// Returns the connection, and the IP address if a name was resolved.
     pub async fn dial(
         &self,
-        server: &Address,
-        last_working: Option<IpAddr>,
+        server: &Endpoint,
+        book: &AddressBook,
     ) -> io::Result<(BoxStream, Option<IpAddr>)> {
-        if server.host().parse::<IpAddr>().is_ok() {
-            return Ok((self.connect(server).await?, None));
+        let name = &server.name;
+        if name.host().parse::<IpAddr>().is_ok() {
+            return Ok((self.connect(name).await?, None));
         }
-        let (mut ips, mut error) = match self.resolve(server, last_working.is_some()).await {
-            Ok(ips) => (ips, io::ErrorKind::NotFound.into()),
+        let error = match self.resolve(name, book).await {
+            Ok(()) => io::ErrorKind::NotFound.into(),
             // This network addresses hosts by name.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                return Ok((self.connect(server).await?, None));
+                return Ok((self.connect(name).await?, None));
             }
-            Err(error) => (Vec::new(), error),
+            Err(error) => error,
         };
-        ips.extend(last_working.filter(|ip| !ips.contains(ip)));
-        if self
-            .last_attempts
-            .lock()
-            .get(server)
-            .is_some_and(|last| last.prefers_last_working)
-        {
-            ips.sort_by_key(|ip| Some(*ip) != last_working);
-        }
-        for ip in ips {
-            let address = Address::new(&ip.to_string(), server.port()).map_err(io::Error::other)?;
-            match self.connect(&address).await {
-                Ok(stream) => return Ok((stream, Some(ip))),
-                Err(next) => error = next,
-            }
-        }
-        Err(error)
+        let ip = *book.ips(name).get(server.position).ok_or(error)?;
+        let address = Address::new(&ip.to_string(), name.port()).map_err(io::Error::other)?;
+        Ok((self.connect(&address).await?, Some(ip)))
     }
 
-    async fn resolve(&self, server: &Address, has_fallback: bool) -> io::Result<Vec<IpAddr>> {
-        let earlier = self.slow_lookups.lock().remove(server);
+    async fn resolve(&self, name: &Address, book: &AddressBook) -> io::Result<()> {
+        let earlier = self.slow_lookups.lock().remove(name);
         let mut lookup = earlier.unwrap_or_else(|| {
-            let (network, server) = (Arc::clone(&self.network), server.clone());
-            Box::pin(async move { network.resolve(&server).await })
+            let (network, name) = (Arc::clone(&self.network), name.clone());
+            Box::pin(async move { network.resolve(&name).await })
         });
-        if !has_fallback {
-            return lookup.await;
-        }
-        match timeout(STAGGER / 2, &mut lookup).await {
-            Ok(ips) => drop(self.answers.lock().insert(server.clone(), ips?)),
-            Err(_) => drop(self.slow_lookups.lock().insert(server.clone(), lookup)),
-        }
-        Ok(self.answers.lock().get(server).cloned().unwrap_or_default())
+        let answer = match timeout(STAGGER / 2, &mut lookup).await {
+            Ok(answer) => answer,
+            Err(_) if book.ips(name).is_empty() => lookup.await,
+            Err(_) => {
+                self.slow_lookups.lock().insert(name.clone(), lookup);
+                return Ok(());
+            }
+        };
+        book.set_resolved(name, &answer?);
+        // The machine must learn of further addresses before this one fails, or calls would give up.
+        tokio::task::yield_now().await;
+        Ok(())
     }
 
     /// The kernel's own retries back off for minutes, which would hide the end of a partition.

@@ -44,6 +44,8 @@ const OUTGOING_QUEUE_LEN: usize = 4;
 pub struct OpenStream<'a> {
     updates: &'a UpdateStream,
     server: Address,
+    /// The version of the agent's SVID that the connection presented.
+    svid_version: u64,
     /// The position that the server was asked to resume from.
     resumed_from: Option<ServerPosition>,
     outgoing: mpsc::Sender<pb::AgentMessage>,
@@ -72,6 +74,7 @@ impl<'a> OpenStream<'a> {
         channel: Channel,
     ) -> Result<Self, Status> {
         let give_up_at = Instant::now() + LINK_TIMEOUT - STAGGER;
+        let svid_version = updates.servers.svid_version();
         let begin = updates.begin_message();
         let resumed_from = begin.resume_from.as_ref().map(super::from_wire);
         let tainted = updates
@@ -104,6 +107,7 @@ impl<'a> OpenStream<'a> {
         Ok(Self {
             updates,
             server,
+            svid_version,
             resumed_from,
             outgoing,
             incoming,
@@ -178,7 +182,7 @@ impl<'a> OpenStream<'a> {
     }
 
     fn ended(&self, status: Status) -> StreamEnd {
-        // A re-attestation ends the stream just before the new SVID arrives.
+        // The first use of the agent's new SVID ends the stream of the previous one.
         if !is_svid_rejected(&status) {
             tracing::warn!(server = %self.server, status = describe_with_causes(&status), "the update stream ended");
         }
@@ -243,7 +247,8 @@ impl<'a> OpenStream<'a> {
         let message = agent_message::Acknowledge {
             position: Some(to_wire(saved.position)),
             bundle_sequence: saved.bundle_sequence,
-            holds_nothing_tainted: saved.is_free_of_tainted_svids && !self.updates.is_own_tainted(),
+            holds_nothing_tainted: saved.is_free_of_tainted_svids
+                && !self.updates.is_own_tainted(self.svid_version),
             svid_count: u32::try_from(self.updates.cache.current().svids.len()).unwrap_or(u32::MAX),
         };
         self.acknowledgement_filter

@@ -32,9 +32,12 @@ async fn assert_starts_within(bed: &Bed, seconds: u64) {
     agent.unwrap().stop().await;
 }
 
-fn set_dns(delay_seconds: u64, ip: Option<IpAddr>) {
+fn set_dns(delay_seconds: u64, ips: impl IntoIterator<Item = IpAddr>) {
     let delay = Duration::from_secs(delay_seconds);
-    DNS.set(Some(DnsAnswer { delay, ip }));
+    DNS.set(Some(DnsAnswer {
+        delay,
+        ips: Vec::from_iter(ips),
+    }));
 }
 
 async fn bed_with_named_server() -> Bed {
@@ -77,7 +80,7 @@ async fn a_host_that_accepts_connections_at_a_wrong_address_does_not_hide_the_se
     let _hung = test_host().network.listen(&hung).await.unwrap();
     // The first start also needs a statement from the right host.
     bed.world.rotate_authority(true);
-    for (wrong, seconds) in [(foreign, 2), (hung, 12)] {
+    for (wrong, seconds) in [(foreign, 2), (hung, 2)] {
         set_dns(0, wrong.host().parse().ok());
         assert_starts_within(&bed, seconds).await;
     }
@@ -101,4 +104,15 @@ async fn a_damaged_list_of_addresses_is_replaced() {
     let mut bed = bed_with_named_server().await;
     std::fs::write(bed.config.data_dir.join("servers.json"), [0xff; 9]).unwrap();
     run_until_saved(&mut bed, "ca.example.org").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_enrols_although_the_first_addresses_of_its_name_are_hung_and_down() {
+    let mut bed = Bed::new().await;
+    let port = bed.config.server_addresses[0].port();
+    bed.config.server_addresses = vec![Address::new("ca.example.org", port).unwrap()];
+    let hung = Address::new("127.0.0.8", port).unwrap();
+    let _hung = test_host().network.listen(&hung).await.unwrap();
+    set_dns(0, [[127, 0, 0, 8].into(), [127, 0, 0, 9].into(), SERVER_IP]);
+    assert_starts_within(&bed, 2).await;
 }

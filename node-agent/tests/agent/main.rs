@@ -39,6 +39,7 @@ mod namespaces;
 mod network;
 mod node_certificate;
 mod outages;
+mod reconnection;
 mod refused;
 mod repeatable;
 mod rotation;

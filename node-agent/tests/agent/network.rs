@@ -3,7 +3,7 @@
 //! The kernel may deliver loopback TCP late, which paused time would turn into a timeout. A write to a Unix socket is
 //! readable at once.
 
-use std::{cell::Cell, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{cell::RefCell, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use mintmark_runtime::{
@@ -16,13 +16,13 @@ thread_local! {
     /// Each test runs on one thread, so it has all addresses to itself.
     static TCP: MemoryNetwork = MemoryNetwork::new();
     /// The answer for every name. Without one, hosts are addressed by name.
-    pub static DNS: Cell<Option<DnsAnswer>> = const { Cell::new(None) };
+    pub static DNS: RefCell<Option<DnsAnswer>> = const { RefCell::new(None) };
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub struct DnsAnswer {
     pub delay: Duration,
-    pub ip: Option<IpAddr>,
+    pub ips: Vec<IpAddr>,
 }
 
 /// The real machine, except for TCP.
@@ -43,9 +43,14 @@ impl Network for TestNetwork {
     }
 
     async fn resolve(&self, _: &Address) -> io::Result<Vec<IpAddr>> {
-        let answer = DNS.get().ok_or(io::ErrorKind::Unsupported)?;
+        let answer = DNS
+            .with_borrow(Clone::clone)
+            .ok_or(io::ErrorKind::Unsupported)?;
         tokio::time::sleep(answer.delay).await;
-        Ok(vec![answer.ip.ok_or(io::ErrorKind::NotFound)?])
+        if answer.ips.is_empty() {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        Ok(answer.ips)
     }
 
     async fn listen(&self, address: &Address) -> io::Result<Box<dyn Listener>> {

@@ -1,19 +1,24 @@
 //! Assigns calls to links.
 //!
-//! A call uses the stream's link. If that fails or is slow, it uses another one, which the search provides, and the
-//! stream follows. A call gives up once every server has failed it.
+//! A call uses the stream's link. If that fails or hangs, it uses another one, which the search provides, and the stream
+//! follows. A call gives up once every server has failed it, and no connection is on its way.
 
+use std::time::Duration;
+
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::backoff::Backoff;
 
 use super::{Action, CallId, LinkId, Machine, Phase, Server, StreamHealth, Time};
 use crate::connection::{
     failure::Failure,
-    timing::{CALL_PATIENCE, CALL_TIMEOUT, RETRY},
+    timing::{
+        BACKGROUND_TIMEOUT, CALL_PATIENCE, CALL_TIMEOUT, LINK_TIMEOUT, RECONNECTION_WAIT, RETRY,
+    },
 };
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CallKind<A> {
-    /// Needs the agent's SVID. It fails at once during an outage, so that its caller can use a cached result.
+    /// Needs the agent's SVID. It fails at once during a lasting outage, so that its caller can use a cached result.
     Authenticated,
     /// Obtains the agent's SVID. It waits for the next attempt at each server.
     OwnSvid,
@@ -25,6 +30,9 @@ pub enum CallKind<A> {
 struct Request<A> {
     link: LinkId,
     address: A,
+    sent_at: Time,
+    /// Whether the stream has left its server as unhealthy.
+    is_stranded: bool,
     /// `None` while the request is in flight.
     retry_at: Option<Time>,
 }
@@ -32,6 +40,8 @@ struct Request<A> {
 #[derive(Debug)]
 pub(super) struct Call<A> {
     kind: CallKind<A>,
+    /// A server may park the request, so its delay means nothing.
+    is_background: bool,
     requests: Vec<Request<A>>,
     failed_servers: Vec<A>,
     backoff: Backoff,
@@ -57,6 +67,19 @@ impl<A: Clone + Eq> Call<A> {
         self.requests.iter().filter(|one| one.retry_at.is_none())
     }
 
+    /// Returns true if the budget must pay for another request. The check of a denial is free.
+    fn would_duplicate(&self) -> bool {
+        !self.is_denied && self.in_flight().any(|request| !request.is_stranded)
+    }
+
+    const fn timeout(&self) -> Duration {
+        if self.is_background {
+            BACKGROUND_TIMEOUT
+        } else {
+            CALL_TIMEOUT
+        }
+    }
+
     fn exclude(&mut self, address: &A) {
         if !self.failed_servers.contains(address) {
             self.failed_servers.push(address.clone());
@@ -71,7 +94,7 @@ enum Route<A> {
 }
 
 impl<A: Clone + Eq> Machine<A> {
-    pub(super) fn start_call(&mut self, id: CallId, kind: CallKind<A>) {
+    pub(super) fn start_call(&mut self, id: CallId, kind: CallKind<A>, urgency: Urgency) {
         let is_known_to_fail = |server: &&Server<A>| {
             kind != CallKind::OwnSvid
                 && server.failures.last.is_some()
@@ -81,6 +104,7 @@ impl<A: Clone + Eq> Machine<A> {
         let call = Call {
             failed_servers: failed.map(|server| server.address.clone()).collect(),
             kind,
+            is_background: urgency == Urgency::Background,
             requests: Vec::new(),
             backoff: RETRY,
             next_request_at: self.now,
@@ -130,6 +154,11 @@ impl<A: Clone + Eq> Machine<A> {
         let (Some(call), Some(index)) = (call, link.and_then(|link| self.server_of(link))) else {
             return;
         };
+        let answered = link.and_then(|link| call.request_on(link));
+        // Without a stream, there are no heartbeats to show that the server is busy.
+        if !self.has_svid && answered.is_some_and(|one| one.sent_at + CALL_PATIENCE < self.now) {
+            self.budget.record_slowness(self.now);
+        }
         let server = &mut self.servers[index];
         if let Some(link) = server
             .link
@@ -150,14 +179,16 @@ impl<A: Clone + Eq> Machine<A> {
     }
 
     /// Called before the stream fails over to `address`. Calls that wait for an unhealthy server follow it.
-    pub(super) fn repeat_stranded_calls(&mut self, address: &A) {
+    pub(super) fn repeat_stranded_calls(&mut self, link: LinkId, address: &A) {
         let health = self.stream().map(|(_, health)| health);
         for call in self.calls.values_mut() {
-            let is_stranded = match health {
-                Some(health) => health != StreamHealth::Fresh,
-                None => call.in_flight().all(|request| request.address != *address),
-            };
-            if is_stranded {
+            for request in &mut call.requests {
+                request.is_stranded |= request.link != link
+                    && health.map_or(request.address != *address, |health| {
+                        health != StreamHealth::Fresh
+                    });
+            }
+            if !call.would_duplicate() {
                 call.next_request_at = self.now;
             }
         }
@@ -187,10 +218,10 @@ impl<A: Clone + Eq> Machine<A> {
         if self.has_passed(call.deadline) {
             return Route::GiveUp;
         }
-        if !self.has_passed(call.next_request_at) {
+        if !self.is_request_due(call) {
             return Route::Wait;
         }
-        let mut links = self.connected_links();
+        let mut links = self.connected_links(call);
         links.retain(|(_, address)| call.may_use(address, self.has_svid));
         let unused = links
             .iter()
@@ -202,6 +233,7 @@ impl<A: Clone + Eq> Machine<A> {
         if unused.is_none()
             && call.in_flight().next().is_none()
             && self.servers.iter().all(is_exhausted)
+            && !self.awaits_reconnection(call)
         {
             return Route::GiveUp;
         }
@@ -216,40 +248,81 @@ impl<A: Clone + Eq> Machine<A> {
         })
     }
 
+    fn is_request_due(&self, call: &Call<A>) -> bool {
+        self.has_passed(call.next_request_at)
+            && (!call.would_duplicate() || self.has_passed(self.budget.optional_at()))
+    }
+
+    /// The failure of an address does not last if its server is restarting or busy, or a load balancer picks another.
+    fn awaits_reconnection(&self, call: &Call<A>) -> bool {
+        let is_on_its_way = |server: &Server<A>| {
+            server.link.is_some_and(|link| link.is_being_established())
+                && server.failures.last != Some(Failure::TimedOut)
+        };
+        call.kind == CallKind::Authenticated
+            && !call.is_denied
+            && !self.has_fresh_stream()
+            && (!self.has_passed(self.fresh_at + RECONNECTION_WAIT)
+                || self.stream.is_none() && self.budget.was_busy_recently(self.now)
+                || self.has_svid && self.servers.iter().any(is_on_its_way))
+    }
+
     fn send(&mut self, id: CallId, call: &mut Call<A>, link: LinkId, address: A) {
         if call.requests.is_empty() {
-            call.deadline = self.now + CALL_TIMEOUT;
+            call.deadline = self.now + call.timeout();
         }
-        call.requests.retain(|request| request.link != link);
+        if call.would_duplicate() {
+            self.budget.spend(self.now);
+        }
+        // The caller cancels a parked request when it gets the next link.
+        let cancels = call.is_background && !call.is_denied;
+        call.requests
+            .retain(|one| one.link != link && !(cancels && one.retry_at.is_none()));
         call.requests.push(Request {
             link,
             address,
+            sent_at: self.now,
+            is_stranded: false,
             retry_at: None,
         });
         // All servers get the chance to contradict a denial.
         if !call.is_denied {
-            let server = self.server_of(link);
-            let extra = server.map_or(Time::ZERO, |index| self.servers[index].extra_patience);
-            call.next_request_at = self.now + CALL_PATIENCE + extra;
+            call.next_request_at = if call.is_background {
+                call.deadline
+            } else if self.has_fresh_stream() && self.stream_link() == Some(link) {
+                // The stream reveals a dead server sooner, and a busy one sheds the request.
+                self.now + LINK_TIMEOUT
+            } else {
+                self.now + CALL_PATIENCE
+            };
         }
         self.actions.push(Action::Send(id, link));
     }
 
     /// Returns the links that can carry a call, best first.
-    fn connected_links(&self) -> Vec<(LinkId, &A)> {
+    fn connected_links(&self, call: &Call<A>) -> Vec<(LinkId, &A)> {
         let mut servers: Vec<_> = self.servers.iter().collect();
         servers.sort_by_key(|server| (!self.is_preferred(server), server.failures.last.is_some()));
         let others = servers.into_iter().filter_map(|server| {
             let link = server.link.filter(|link| link.is_connected())?;
             Some((link.id, &server.address))
         });
-        let stream = self.stream.iter().map(|one| (one.link, &one.address));
-        stream.chain(others).collect()
+        let current = self.current_stream().map(|one| (one.link, &one.address));
+        // Servers accept the previous SVID until they see the new one. Renewing it again would supersede the new one.
+        let outdated = self
+            .stream
+            .iter()
+            .filter(|one| one.is_outdated && call.kind != CallKind::OwnSvid);
+        current
+            .into_iter()
+            .chain(others)
+            .chain(outdated.map(|one| (one.link, &one.address)))
+            .collect()
     }
 
     /// Returns true if a call is waiting for a link that this server could provide.
     pub(super) fn does_call_need(&self, server: &Server<A>) -> bool {
-        self.any_call_for(server, |call| call.next_request_at <= self.now)
+        self.any_call_for(server, |call| self.is_request_due(call))
     }
 
     /// Also counts calls that are retrying a failed server, which must not interrupt a slow handshake with this one.

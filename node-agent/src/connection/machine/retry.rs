@@ -3,13 +3,11 @@
 use super::{Action, FailureHistory, Link, LinkId, Machine, Phase, StreamHealth, Time};
 use crate::connection::{
     failure::Failure,
-    timing::{CONTRADICTION_TIMEOUT, LINK_TIMEOUT, RETRY_FIRST, RETRY_MAX},
+    timing::{CONTRADICTION_TIMEOUT, LINK_TIMEOUT, RETRY_FIRST, RETRY_MAX, STAGGER},
 };
 
 /// A step that costs a handshake and rarely helps is repeated only once in this many failures.
 const RARE_STEP_PERIOD: u32 = 8;
-/// How often one server can delay the search for another, which costs the cluster a handshake.
-const DEFERRALS_MAX: u32 = 2;
 
 impl<A: Clone + Eq> Machine<A> {
     pub(super) fn forget_old_failures(&mut self) {
@@ -26,7 +24,7 @@ impl<A: Clone + Eq> Machine<A> {
 
     pub(super) fn record_failure(&mut self, link: LinkId, failure: Failure) {
         let stream = self.detach_stream(link);
-        if stream.is_some() {
+        if stream.as_ref().is_some_and(|stream| !stream.is_outdated) {
             self.search_at = self.after(RETRY_FIRST);
         }
         let Some(index) = self.server_of(link) else {
@@ -74,15 +72,22 @@ impl<A: Clone + Eq> Machine<A> {
         }
         self.exclude_from_calls(&address);
         self.exclude_from_survey(&address);
-        let may_defer = count <= DEFERRALS_MAX && self.stream.is_none();
+        let needs_stream = self.current_stream().is_none();
+        let jitter_seed = self.jitter_seed();
         match failure {
             // Every server should say the same, and a new SVID is on its way.
-            Failure::Superseded if may_defer => return self.search_at = self.after(RETRY_MAX),
-            Failure::Overloaded(_) if may_defer => {
-                self.search_at = self.servers[index]
-                    .failures
-                    .retry_at
-                    .min(self.now + RETRY_MAX);
+            Failure::Superseded if needs_stream && count <= 2 => {
+                return self.search_at = self.after(RETRY_MAX);
+            }
+            // A proxy without a backend closes the connection too, but at once.
+            Failure::Dropped if link.has_queued(self.now) => {
+                self.budget
+                    .record_shedding(self.now, Time::ZERO, jitter_seed);
+            }
+            // The retry on this link goes first, because it needs no handshake.
+            Failure::Overloaded(hint) if needs_stream => {
+                self.budget
+                    .record_shedding(self.now, RETRY_MAX.min(hint + STAGGER), jitter_seed);
             }
             // A fresh stream delivers a true denial itself.
             Failure::Denied(denial) if self.denial.is_none() && !self.has_fresh_stream() => {
@@ -119,7 +124,6 @@ impl<A: Clone + Eq> Machine<A> {
     /// Returns the number of consecutive failures.
     fn back_off(&mut self, index: usize, link: Link, failure: Failure) -> u32 {
         let jitter_seed = self.jitter_seed();
-        self.servers[index].extra_patience = Time::ZERO;
         let history = &mut self.servers[index].failures;
         let earliest = match failure {
             Failure::Overloaded(delay) => self.now + delay,
@@ -127,12 +131,6 @@ impl<A: Clone + Eq> Machine<A> {
         };
         // Time spent waiting for the server counts towards the delay.
         history.retry_at = earliest.max(link.progress_at + history.backoff.next_delay(jitter_seed));
-        history.wasted_handshakes = match failure {
-            Failure::Dropped | Failure::StillUntrusted => {
-                history.wasted_handshakes.saturating_add(1)
-            }
-            _ => 0,
-        };
         history.last = Some(failure);
         history.backoff.consecutive_failures()
     }
@@ -154,13 +152,16 @@ impl<A: Clone + Eq> Machine<A> {
         let Some((denial, deadline)) = self.denial else {
             return;
         };
-        let others = self.servers.iter();
-        let others = others.filter(|server| !self.has_stream_at(&server.address));
-        let results: Vec<_> = others.map(|server| server.failures.last).collect();
-        let denials = results.iter();
-        let denials = denials.filter(|result| matches!(result, Some(Failure::Denied(_))));
-        if denials.count() > results.len() / 2
-            || !results.contains(&None)
+        let others = || {
+            self.servers
+                .iter()
+                .filter(|server| !self.has_stream_at(&server.address))
+        };
+        let voters = || others().filter(|server| !server.is_alternate);
+        let denials =
+            voters().filter(|server| matches!(server.failures.last, Some(Failure::Denied(_))));
+        if denials.count() > voters().count() / 2
+            || others().all(|server| server.failures.last.is_some())
             || self.has_passed(deadline)
         {
             self.set_identity(false);

@@ -4,11 +4,8 @@
 use super::{Action, Link, LinkId, Machine, Phase, Server, StreamHealth, Time};
 use crate::connection::{
     failure::Failure,
-    timing::{CALL_PATIENCE, RETRY_MAX, STAGGER},
+    timing::{FAILOVER_STAGGER, LINK_TIMEOUT, STAGGER},
 };
-
-/// Addresses that have wasted this many handshakes in a row take turns, so that their number does not multiply the load.
-const WASTED_HANDSHAKES_MAX: u32 = 2;
 
 impl<A: Clone + Eq> Machine<A> {
     pub(super) fn search(&mut self) {
@@ -16,9 +13,6 @@ impl<A: Clone + Eq> Machine<A> {
             self.advance_link(index);
         }
         while let Some(index) = self.next_to_connect() {
-            if self.servers[index].failures.wasted_handshakes >= WASTED_HANDSHAKES_MAX {
-                self.shared_retry_at = self.after(RETRY_MAX);
-            }
             self.connect(index, false);
         }
     }
@@ -65,7 +59,7 @@ impl<A: Clone + Eq> Machine<A> {
     }
 
     fn is_stream_candidate(&self, server: &Server<A>) -> bool {
-        let Some(stream) = &self.stream else {
+        let Some(stream) = self.current_stream() else {
             return self.has_svid;
         };
         let is_other = server.address != stream.address;
@@ -84,12 +78,12 @@ impl<A: Clone + Eq> Machine<A> {
             (
                 server.failures.retry_at,
                 !(server.may_be_balancer && self.may_be_firewalled()),
-                self.has_stream_at(&server.address),
+                self.has_stream_at(&server.address) && !self.has_fresh_stream(),
                 !self.is_preferred(server),
                 self.distance(server),
             )
         })?;
-        self.has_passed(self.head_start_end()).then_some(index)
+        self.has_passed(self.next_attempt_at()).then_some(index)
     }
 
     /// Returns true if an address has not accepted its connection. A firewall may block all but the load balancer.
@@ -102,47 +96,48 @@ impl<A: Clone + Eq> Machine<A> {
         let is_needed = self.does_call_need(server)
             || self.is_survey_target(server)
             || self.is_stream_candidate(server) && self.has_passed(self.search_at);
-        is_needed
-            && self.has_passed(server.failures.retry_at)
-            && (server.failures.wasted_handshakes < WASTED_HANDSHAKES_MAX
-                || self.has_passed(self.shared_retry_at))
+        is_needed && self.has_passed(server.failures.retry_at)
     }
 
-    /// Returns when the attempts in progress have had their head start. It doubles with each step that their servers
-    /// have completed, because one more attempt is then ever less likely to help.
-    fn head_start_end(&self) -> Time {
+    fn next_attempt_at(&self) -> Time {
+        // A server that is not asked cannot contradict a false denial.
         if self.denial.is_some() || self.has_denied_call() {
             return Time::ZERO;
         }
-        let (mut latest, mut head_start) = (None, STAGGER);
-        for server in &self.servers {
-            let Some(link) = server.link else { continue };
-            let factor = match (link.phase, server.failures.last) {
-                // A server that is known to be hung or unhealthy must not hide the recovery of another.
-                (Phase::Ready, _)
-                | (
-                    _,
-                    Some(
-                        Failure::TimedOut
-                        | Failure::Unavailable
-                        | Failure::Superseded
-                        | Failure::Rejected,
-                    ),
-                ) => {
-                    continue;
-                }
-                (Phase::Dialing, _) => 1,
-                (Phase::Handshaking, _) => 2,
-                (Phase::FetchingStatement | Phase::OpeningStream, _) => 4,
-            };
-            head_start = (head_start * factor).min(CALL_PATIENCE);
-            let extra = match link.phase {
-                Phase::Dialing => Time::ZERO,
-                _ => server.extra_patience,
-            };
-            latest = latest.max(Some(link.progress_at + extra));
-        }
-        latest.map_or(Time::ZERO, |latest| latest + head_start)
+        let affordable_at = if self.is_settled() {
+            self.budget.optional_at()
+        } else {
+            self.budget.essential_at()
+        };
+        let head_starts = self
+            .servers
+            .iter()
+            .filter_map(|server| self.head_start_end(server));
+        head_starts.fold(affordable_at, Time::max)
+    }
+
+    /// Returns when this server's attempt has had its head start over the next one.
+    fn head_start_end(&self, server: &Server<A>) -> Option<Time> {
+        // A server that is known to be hung or unhealthy must not hide the recovery of another.
+        let is_unhealthy = matches!(
+            server.failures.last,
+            Some(
+                Failure::TimedOut | Failure::Unavailable | Failure::Superseded | Failure::Rejected
+            )
+        );
+        let link = server.link.filter(|_| !is_unhealthy)?;
+        let head_start = match (link.phase, self.stream()) {
+            (Phase::Ready, _) => return None,
+            (Phase::Dialing, Some((_, StreamHealth::Silent))) => {
+                return Some(link.progress_at + FAILOVER_STAGGER);
+            }
+            (Phase::Dialing, _) => return Some(link.progress_at + STAGGER),
+            // Its heartbeats show that the server is alive.
+            (_, Some((address, StreamHealth::Fresh))) if *address == server.address => LINK_TIMEOUT,
+            (Phase::Handshaking, _) => 2 * STAGGER,
+            (Phase::FetchingStatement | Phase::OpeningStream, _) => 4 * STAGGER,
+        };
+        Some(self.budget.busy_until().max(link.progress_at + head_start))
     }
 
     pub(super) fn is_preferred(&self, server: &Server<A>) -> bool {

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use super::{Action, LinkId, Machine, Server, Time};
-use crate::connection::timing::{MEASUREMENT_AGE_MAX, NEAR_MARGIN, SURVEY_DELAY};
+use crate::connection::timing::{
+    BUSY_SURVEY_DELAY, MEASUREMENT_AGE_MAX, NEAR_MARGIN, SURVEY_DELAY,
+};
 
 /// How many surveys try a server that has never responded, since its address may be unreachable from this node.
 const UNANSWERED_ROUNDS_MAX: u32 = 4;
@@ -38,6 +40,10 @@ impl<A: Clone + Eq> Machine<A> {
         }
     }
 
+    pub(super) fn postpone_survey(&mut self) {
+        self.survey.start_at = Some(self.after(BUSY_SURVEY_DELAY));
+    }
+
     fn schedule_round(&mut self, round: u32) {
         self.survey = Survey {
             start_at: Some(self.after(SURVEY_DELAY)),
@@ -48,7 +54,7 @@ impl<A: Clone + Eq> Machine<A> {
 
     pub(super) fn advance_survey(&mut self) {
         let measuring = self.survey.target.take().and_then(|(_, link)| link);
-        let start_at = self.survey.start_at.filter(|_| self.has_fresh_stream());
+        let start_at = self.survey.start_at.filter(|_| self.is_settled());
         if !start_at.is_some_and(|time| self.has_passed(time)) {
             return;
         }

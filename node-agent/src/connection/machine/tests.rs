@@ -1,5 +1,6 @@
 //! The machine against modelled servers. `--nocapture` prints the figures of the large fleets.
 
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::testing::sample_or_exhaustive;
 
 use self::{
@@ -10,6 +11,7 @@ use super::{Action, CallId, CallKind, Event, LinkId, Machine, ServerAddress, Str
 
 mod capacity;
 mod cluster;
+mod continuity;
 mod cpu;
 mod fleet;
 mod node;
@@ -103,7 +105,7 @@ fn ten_thousand_distant_agents_enrol_at_once() {
 fn failing_servers_get_few_connections() {
     let limits_per_minute = [
         (Mode::Frozen, 20),
-        (Mode::ShedsHandshakes, 36),
+        (Mode::ShedsHandshakes, 12),
         (Mode::ResetsAfterHandshake, 39),
         (Mode::Stale, 3),
         (Mode::Overloaded, 3),
@@ -252,6 +254,7 @@ fn a_stream_can_be_reopened_before_its_first_message() {
     let server = ServerAddress {
         address: 0,
         may_be_balancer: false,
+        is_alternate: false,
     };
     machine.step(Time::ZERO, Event::Servers(vec![server]));
     machine.step(Time::ZERO, Event::Identity { has_svid: true });
@@ -267,10 +270,14 @@ fn enrol(events: Vec<(u64, Event<usize>)>) -> (Vec<u128>, usize) {
     let servers = (0..3).map(|address| ServerAddress {
         address,
         may_be_balancer: false,
+        is_alternate: false,
     });
     let start = [
         (0, Event::Servers(servers.collect())),
-        (0, Event::CallStarted(CallId(1), CallKind::OwnSvid)),
+        (
+            0,
+            Event::CallStarted(CallId(1), CallKind::OwnSvid, Urgency::Normal),
+        ),
         (0, Event::Accepted(LinkId(1))),
         (500, Event::StatementRequested(LinkId(1))),
     ];
@@ -308,8 +315,8 @@ fn an_enrolment_at_a_busy_server_takes_two_connections_and_one_attestation() {
 }
 
 #[test]
-fn an_enrolment_leaves_a_hung_server_six_seconds_later_only_if_it_was_busy() {
-    for (connected_at, leaves_at) in [(600, 4_600), (2_000, 12_000)] {
+fn an_enrolment_leaves_a_hung_server_later_only_if_it_was_busy() {
+    for (connected_at, leaves_at) in [(600, 4_600), (2_000, 11_000)] {
         let (connections, _) = enrol(vec![
             (connected_at, Event::Connected(LinkId(1))),
             (13_000, Event::Timer),
@@ -375,6 +382,9 @@ fn after_any_sequence_of_faults_agents_are_served_and_become_idle() {
             ];
             let (agent, kind, pause) = (fleet.random(10), fleet.random(3), fleet.random(8_000));
             fleet.call(agent, kinds[kind].clone());
+            if fault % 3 == 0 {
+                fleet.renew_identity(agent);
+            }
             fleet.add_agents(usize::from(kind == 0), false);
             fleet.run(pause);
         }
@@ -382,7 +392,7 @@ fn after_any_sequence_of_faults_agents_are_served_and_become_idle() {
         fleet.set_all(Mode::Healthy);
         // A request that was lost must time out first.
         assert!(fleet.time_until(Fleet::is_served) <= 11_000);
-        fleet.run(200_000);
+        fleet.run(800_000);
         assert_idle(&fleet);
     }
 }

@@ -1,15 +1,20 @@
 //! Fleet-wide events on servers that have twice the CPU that their steady state needs.
 
+use std::sync::LazyLock;
+
+use mintmark_runtime::testing::sample_or_exhaustive;
+
 use super::{
     cpu::{Cost, cost},
     fleet::{Fleet, Mode, Ms, Release},
     node::{Service, Svid},
 };
+use crate::connection::timing::{BUSY_SURVEY_DELAY, SURVEY_DELAY};
 
 const UNLIMITED: Cost = 1_000_000;
 /// The measurement continues for this long after an event, so that it includes the agents' moves to their best servers.
-const AFTERMATH: Ms = 100_000;
-const DURATION_MAX: Ms = 900_000;
+const AFTERMATH: Ms = BUSY_SURVEY_DELAY.as_millis() as Ms + 1_000;
+const DURATION_MAX: Ms = 360_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FleetEvent {
@@ -42,15 +47,19 @@ fn running_fleet(agents: usize, release: Release) -> Fleet {
         fleet.add_agents(agents / 100, true);
         fleet.run(10);
     }
-    fleet.run(AFTERMATH);
+    fleet.run(SURVEY_DELAY.as_millis() as Ms + 1_000);
     fleet.start_load();
     fleet.run(1_000);
     fleet.reset_counts();
     fleet
 }
 
-fn steady_quota(agents: usize, release: Release) -> Cost {
-    let mut fleet = running_fleet(agents, release);
+fn fleet_size() -> usize {
+    sample_or_exhaustive(900, 100_000)
+}
+
+fn steady_quota() -> Cost {
+    let mut fleet = running_fleet(fleet_size(), Release::Current);
     fleet.run(30_000);
     fleet.servers.iter().map(|one| one.cpu.spent).sum::<Cost>() / 3 / 30_000
 }
@@ -87,8 +96,9 @@ fn measure(event: FleetEvent, agents: usize, release: Release, quota: Cost) -> O
         });
         pending.is_empty()
     });
-    let service = fleet.service;
-    fleet.run(AFTERMATH);
+    // Routine calls would dominate the time of the test.
+    fleet.is_winding_down = true;
+    fleet.run(duration.map_or(0, |_| AFTERMATH));
     let servers = || fleet.servers.iter();
     let spent: Cost = servers().map(|one| one.cpu.spent_beyond_routine).sum();
     let outcome = Outcome {
@@ -98,37 +108,54 @@ fn measure(event: FleetEvent, agents: usize, release: Release, quota: Cost) -> O
         elections: fleet.cluster.elections,
         slowest_withdrawal: fleet.cluster.slowest_withdrawal,
         runnable_max: servers().map(|one| one.cpu.runnable_max).max().unwrap(),
-        service: Service {
-            expiries: fleet.service.expiries,
-            ..service
-        },
+        service: fleet.service,
     };
     println!("{event:?} of {agents} agents, {release:?} servers, quota {quota}: {outcome:?}");
     outcome
 }
 
-#[test]
-fn a_rotation_collapses_servers_with_six_percent_of_a_core_but_not_with_twelve() {
-    let [ample, tight] =
-        [120, 60].map(|quota| measure(FleetEvent::Rotation, 900, Release::Previous, quota));
-    assert!(ample.duration.is_some() && ample.service.failed_tokens == 0);
-    assert!(tight.duration.is_none() && tight.elections > 0 && tight.service.expiries > 0);
-    assert!(tight.cpu > 2 * ample.cpu && tight.handshakes > 2 * ample.handshakes);
-    assert!(tight.slowest_withdrawal > 5_000 && tight.runnable_max > ample.runnable_max);
+fn assert_gets_through(event: FleetEvent) -> Outcome {
+    static STEADY_QUOTA: LazyLock<Cost> = LazyLock::new(steady_quota);
+    let agents = fleet_size();
+    let unlimited = measure(event, agents, Release::Current, UNLIMITED);
+    let quota = 2 * *STEADY_QUOTA;
+    let outcome = measure(event, agents, Release::Current, quota);
+    assert!(outcome.duration.is_some());
+    assert!(outcome.cpu <= 2 * unlimited.cpu);
+    assert!(outcome.handshakes <= 2 * unlimited.handshakes);
+    assert!(outcome.runnable_max <= agents);
+    assert_eq!(outcome.service.expiries, 0);
+    outcome
 }
 
 #[test]
-fn every_event_ends_on_unlimited_servers() {
-    for release in [Release::Previous, Release::Current] {
-        let quota = 2 * steady_quota(900, release);
-        for event in [
-            FleetEvent::Rotation,
-            FleetEvent::Restart,
-            FleetEvent::ServerLoss,
-            FleetEvent::Enrolment,
-        ] {
-            assert!(measure(event, 900, release, UNLIMITED).duration.is_some());
-            measure(event, 900, release, quota);
-        }
-    }
+fn a_rotation_disturbs_neither_consensus_nor_workloads() {
+    let outcome = assert_gets_through(FleetEvent::Rotation);
+    assert_eq!(outcome.elections, 0);
+    assert!(outcome.service.failed_tokens * 100 < outcome.service.tokens);
+    assert!(outcome.slowest_withdrawal < 5_000);
+}
+
+#[test]
+fn a_fleet_gets_through_a_restart_of_all_servers() {
+    assert_gets_through(FleetEvent::Restart);
+}
+
+#[test]
+fn a_fleet_gets_through_the_loss_of_a_server() {
+    assert_gets_through(FleetEvent::ServerLoss);
+}
+
+#[test]
+fn a_whole_fleet_enrols_at_once() {
+    assert_gets_through(FleetEvent::Enrolment);
+}
+
+/// Shows that the model can fail, and that the agents' policy alone is not enough.
+#[test]
+fn a_rotation_collapses_servers_that_ignore_their_quota() {
+    let outcome = measure(FleetEvent::Rotation, 900, Release::Previous, 60);
+    assert!(outcome.duration.is_none() && outcome.service.expiries > 0);
+    assert!(outcome.elections > 0 && outcome.slowest_withdrawal > 5_000);
+    assert!(outcome.service.failed_tokens * 100 > outcome.service.tokens);
 }

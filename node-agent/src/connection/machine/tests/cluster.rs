@@ -8,7 +8,7 @@ use super::{
 };
 use crate::connection::{failure::Failure, machine::StreamHealth};
 
-const TICK: Ms = 100;
+pub const TICK: Ms = 100;
 const ELECTION_TIMEOUT: Ms = 900;
 const STALE_AFTER: Ms = 2_000;
 const COMMIT_INTERVAL: Ms = 5;
@@ -172,10 +172,7 @@ impl Fleet {
             .filter(|due| **due + HEARTBEAT_GRACE <= self.now);
         for due in Vec::from_iter(late.copied()) {
             for agent in (group(due)..self.agents.len()).step_by(HEARTBEAT_GROUPS) {
-                let (stream, until) = self.agents[agent].learned_grace;
-                if stream != self.agents[agent].machine.stream_link() || until <= self.now {
-                    self.report_health(agent, at, due, StreamHealth::Silent);
-                }
+                self.report_health(agent, at, due, StreamHealth::Silent);
             }
         }
     }
@@ -210,9 +207,8 @@ impl Fleet {
             }
             Job::Heartbeats => {
                 let due = member.heartbeats.pop_front().unwrap();
-                if due + HEARTBEAT_GRACE / 4 <= self.now {
+                if due + HEARTBEAT_GRACE <= self.now {
                     for agent in (group(due)..self.agents.len()).step_by(HEARTBEAT_GROUPS) {
-                        self.learn_grace(agent, at, self.now - due);
                         self.report_health(agent, at, self.now, health);
                     }
                 }
@@ -229,15 +225,6 @@ impl Fleet {
                 }
             }
             _ => {}
-        }
-    }
-
-    /// Mirrors `sync::heartbeats`.
-    fn learn_grace(&mut self, index: usize, at: usize, delay: Ms) {
-        let agent = &mut self.agents[index];
-        if agent.server() == Some(at) {
-            let until = self.now + 3_000 + (4 * delay).min(6_000);
-            agent.learned_grace = (agent.machine.stream_link(), until);
         }
     }
 

@@ -99,6 +99,7 @@ pub struct Cpu {
     /// The greatest length of the run queue, which is the only one without a limit.
     pub runnable_max: usize,
     credit: Cost,
+    credited_at: Ms,
     /// Each piece of work, and whether it was admitted from a lane.
     runnable: VecDeque<(Work, bool)>,
     admitted: Cost,
@@ -166,10 +167,18 @@ impl Cpu {
         }
     }
 
-    /// Grants a millisecond's quota, and sheds the work that has waited too long. Returns false if the server is idle.
+    pub fn is_idle(&self) -> bool {
+        self.waiting == 0 && self.runnable.is_empty()
+    }
+
+    /// Grants the quota, and sheds the work that has waited too long. Returns false if the server is idle.
     pub fn tick(&mut self, now: Ms) -> bool {
+        if self.is_idle() {
+            return false;
+        }
         let next = self.runnable.front().map_or(0, |(work, _)| work.cost);
-        self.credit = (self.credit + self.quota).min(self.quota * QUOTA_PERIOD + next);
+        let elapsed = now - std::mem::replace(&mut self.credited_at, now);
+        self.credit = (self.credit + self.quota * elapsed).min(self.quota * QUOTA_PERIOD + next);
         if self.waiting > 0 && now.is_multiple_of(50) {
             for lane in 0..self.lanes.len() {
                 while self.lanes[lane]
@@ -182,7 +191,7 @@ impl Cpu {
                 }
             }
         }
-        self.credit >= next && self.waiting + self.runnable.len() > 0
+        self.credit >= next
     }
 
     /// Returns the next job that the quota has paid for.

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use mintmark_proto::urgency::Urgency;
 
 use super::{
-    cluster::{Cluster, Member},
+    cluster::{Cluster, Member, TICK},
     cpu::{Cpu, Lane, Work, cost},
     node::{Call, Purpose, Service, Svid},
 };
@@ -119,7 +119,6 @@ pub struct Agent {
     pub svids: [Svid; 2],
     /// 0 without an SVID.
     pub svid_version: usize,
-    pub learned_grace: (Option<LinkId>, Ms),
     /// The servers reject earlier SVIDs than this one.
     presented_version: usize,
     last_call: u64,
@@ -171,6 +170,8 @@ pub struct Fleet {
     pub cluster: Cluster,
     pub service: Service,
     pub has_load: bool,
+    /// Whether the nodes have stopped starting calls.
+    pub is_winding_down: bool,
     /// Whether a firewall drops all packets except those to the load balancer.
     is_behind_balancer: bool,
     /// The messages of each coming millisecond, with their agents.
@@ -209,7 +210,6 @@ impl Fleet {
                 calls: Vec::new(),
                 svids: Default::default(),
                 svid_version: 0,
-                learned_grace: (None, 0),
                 presented_version: 0,
                 last_call: 0,
                 is_call_denied: false,
@@ -222,6 +222,7 @@ impl Fleet {
                 .map(|address| ServerAddress {
                     address,
                     may_be_balancer: address == BALANCER,
+                    is_alternate: false,
                 });
             self.step(index, Event::Servers(addresses.collect()));
             if has_svid {
@@ -272,7 +273,7 @@ impl Fleet {
             urgency,
             is_routine,
         });
-        self.step(index, Event::CallStarted(id, kind));
+        self.step(index, Event::CallStarted(id, kind, urgency));
     }
 
     pub fn end_call(&mut self, index: usize, id: CallId, link: Option<LinkId>) {
@@ -379,7 +380,9 @@ impl Fleet {
     }
 
     pub fn run(&mut self, duration: Ms) {
-        for _ in 0..duration {
+        let end = self.now + duration;
+        while self.now < end {
+            self.skip_idle_time(end);
             self.now += 1;
             if self.next_message_at <= self.now {
                 for (agent, message) in self.schedule.remove(&self.now).unwrap_or_default() {
@@ -394,6 +397,17 @@ impl Fleet {
             for server in 0..self.servers.len() {
                 self.run_server(server);
             }
+        }
+    }
+
+    fn skip_idle_time(&mut self, end: Ms) {
+        let is_quiet = !self.has_load || self.is_winding_down;
+        if is_quiet && self.servers.iter().all(|one| one.cpu.is_idle()) {
+            let next = (self.now + 1)
+                .next_multiple_of(TICK)
+                .min(self.next_message_at)
+                .min(end);
+            self.now = self.now.max(next.saturating_sub(1));
         }
     }
 

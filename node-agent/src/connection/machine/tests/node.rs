@@ -126,7 +126,7 @@ impl Fleet {
         let agents = self.agents.len();
         for _ in (self.now - 1) * agents / TOKEN_INTERVAL..self.now * agents / TOKEN_INTERVAL {
             let index = self.random(agents);
-            if self.agents[index].svid_version > 0 {
+            if self.agents[index].svid_version > 0 && !self.is_winding_down {
                 self.start_call(
                     index,
                     CallKind::Authenticated,
@@ -140,6 +140,9 @@ impl Fleet {
 
     /// Starts the renewals that are due, and sends those again that have become more urgent.
     pub fn review(&mut self, index: usize) {
+        if self.is_winding_down {
+            return;
+        }
         for purpose in RENEWALS {
             let svid = &mut self.agents[index].svids[purpose as usize];
             self.service.expiries +=

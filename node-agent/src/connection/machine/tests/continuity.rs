@@ -1,0 +1,199 @@
+//! Calls during reconnections, and the work that a slow server causes.
+
+use mintmark_proto::urgency::Urgency;
+
+use super::{
+    RECOVERY_MAX, connect,
+    fleet::{Fleet, Mode},
+    most_attempts,
+};
+use crate::connection::{
+    failure::Failure,
+    machine::{
+        Action, CallId, CallKind, Event, LinkId, Machine, ServerAddress, StreamHealth, Time,
+    },
+};
+
+const STREAM: LinkId = LinkId(1);
+const NEXT: LinkId = LinkId(2);
+
+/// A machine with three addresses, and a stream at the first.
+fn connected() -> Machine<usize> {
+    let mut machine = Machine::new(0, None);
+    let servers = (0..3).map(|address| ServerAddress {
+        address,
+        may_be_balancer: false,
+        is_alternate: false,
+    });
+    for event in [
+        Event::Servers(servers.collect()),
+        Event::Identity { has_svid: true },
+        Event::Connected(STREAM),
+        Event::Stream(STREAM, StreamHealth::Fresh),
+    ] {
+        machine.step(Time::ZERO, event);
+    }
+    machine
+}
+
+fn step(machine: &mut Machine<usize>, seconds: u64, event: Event<usize>) -> Vec<Action<usize>> {
+    machine.step(Time::from_secs(seconds), event)
+}
+
+const fn call(id: u64, urgency: Urgency) -> Event<usize> {
+    Event::CallStarted(CallId(id), CallKind::Authenticated, urgency)
+}
+
+const fn dial(address: usize) -> Action<usize> {
+    Action::Connect {
+        link: NEXT,
+        address,
+        fetch_statement: false,
+    }
+}
+
+#[test]
+fn the_link_of_the_previous_svid_carries_calls_until_its_replacement_works() {
+    let machine = &mut connected();
+    assert_eq!(
+        step(machine, 1, Event::Identity { has_svid: true }),
+        [dial(0)]
+    );
+    step(machine, 1, Event::Accepted(NEXT));
+    assert_eq!(
+        step(machine, 5, call(1, Urgency::Normal)),
+        [Action::Send(CallId(1), STREAM)]
+    );
+    assert_eq!(
+        step(machine, 6, Event::Connected(NEXT)),
+        [Action::OpenStream(NEXT)]
+    );
+    assert_eq!(
+        step(machine, 7, Event::Stream(NEXT, StreamHealth::Fresh)),
+        [Action::Close(STREAM)]
+    );
+    let rejected = Event::RequestFailed(CallId(1), STREAM, Failure::Dropped);
+    assert_eq!(step(machine, 7, rejected), [Action::Send(CallId(1), NEXT)]);
+}
+
+#[test]
+fn the_link_of_the_previous_svid_carries_no_renewal_and_ends_with_the_identity() {
+    let machine = &mut connected();
+    step(machine, 1, Event::Identity { has_svid: true });
+    assert_eq!(
+        step(
+            machine,
+            1,
+            Event::CallStarted(CallId(1), CallKind::OwnSvid, Urgency::Normal)
+        ),
+        []
+    );
+    assert!(step(machine, 1, Event::Identity { has_svid: false }).contains(&Action::Close(STREAM)));
+}
+
+#[test]
+fn a_background_call_waits_for_its_server_and_follows_a_failover() {
+    let machine = &mut connected();
+    step(machine, 0, call(1, Urgency::Background));
+    assert_eq!(step(machine, 120, Event::Timer), [Action::Measure(STREAM)]);
+    step(machine, 120, Event::Stream(STREAM, StreamHealth::Silent));
+    assert_eq!(
+        step(machine, 120, Event::Connected(NEXT)),
+        [Action::OpenStream(NEXT)]
+    );
+    let actions = step(machine, 120, Event::Stream(NEXT, StreamHealth::Fresh));
+    assert_eq!(
+        actions,
+        [Action::Close(STREAM), Action::Send(CallId(1), NEXT)]
+    );
+}
+
+#[test]
+fn hung_calls_share_one_budget_and_leave_enough_for_a_failover() {
+    let machine = &mut connected();
+    for id in 0..100 {
+        step(machine, 0, call(id, Urgency::Normal));
+    }
+    assert_eq!(step(machine, 9, Event::Timer), []);
+    assert_eq!(step(machine, 10, Event::Timer), [dial(1)]);
+    step(machine, 10, Event::Accepted(NEXT));
+    assert_eq!(step(machine, 10, Event::Connected(NEXT)).len(), 4);
+    assert_eq!(step(machine, 12, Event::Timer).len(), 1);
+    assert_eq!(
+        step(machine, 12, Event::Failed(NEXT, Failure::Dropped)),
+        [Action::Close(NEXT)]
+    );
+    let actions = step(machine, 12, Event::Stream(STREAM, StreamHealth::Silent));
+    assert!(matches!(actions[..], [Action::Connect { address: 2, .. }]));
+}
+
+#[test]
+fn heartbeats_that_keep_arriving_late_cause_one_search() {
+    let machine = &mut connected();
+    assert_eq!(
+        step(machine, 4, Event::Stream(STREAM, StreamHealth::Silent)),
+        [dial(1)]
+    );
+    for at in [5, 13, 21] {
+        step(machine, at, Event::Stream(STREAM, StreamHealth::Fresh));
+        assert_eq!(
+            step(machine, at + 4, Event::Stream(STREAM, StreamHealth::Silent)),
+            []
+        );
+        assert_eq!(step(machine, at + 8, Event::Timer), []);
+    }
+    assert!(matches!(
+        step(machine, 30, Event::Timer)[..],
+        [Action::Connect { .. }]
+    ));
+}
+
+#[test]
+fn no_call_fails_during_restarts_and_renewals() {
+    for seed in 0..6 {
+        let servers = [1, 3, 3][seed % 3];
+        let mut fleet = Fleet::new(servers, seed % 3 == 2, seed as u64);
+        fleet.servers.iter_mut().for_each(|one| one.round_trip = 80);
+        let mut fleet = connect(fleet, 20);
+        for round in 0..6 {
+            fleet.set_mode(round % servers, Mode::Stopped);
+            for agent in 0..20 {
+                fleet.call(agent, CallKind::Authenticated);
+                let pause = fleet.random(100);
+                fleet.run(pause);
+                if fleet.random(3) == 0 {
+                    fleet.renew_identity(agent);
+                }
+            }
+            fleet.set_mode(round % servers, Mode::Healthy);
+            fleet.run(15_000);
+            assert!(
+                fleet
+                    .agents
+                    .iter()
+                    .all(|agent| agent.call_result == Some(true)),
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_hung_server_delays_no_ban_beyond_five_seconds_at_any_distance() {
+    for round_trip in [2, 90, 110, 200, 300] {
+        let mut fleet = Fleet::new(3, false, 17);
+        fleet
+            .servers
+            .iter_mut()
+            .for_each(|one| one.round_trip = round_trip);
+        let mut fleet = connect(fleet, 100);
+        fleet.set_mode(0, Mode::Frozen);
+        fleet.set_mode(1, Mode::Bans);
+        fleet.set_mode(2, Mode::Bans);
+        let took = fleet.time_until(|_, agent| agent.is_denied);
+        assert!(
+            took <= RECOVERY_MAX && most_attempts(&fleet) <= 3,
+            "{round_trip} ms: {took}"
+        );
+    }
+}
