@@ -1,4 +1,4 @@
-//! Configuration of SPIRE: SQLite, no rate limits, and otherwise its defaults.
+//! Configuration of SPIRE: SQLite, no rate limits, the event-based cache that large deployments enable, and otherwise its defaults.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -23,6 +23,9 @@ pub fn config(directory: &Path, api: SocketAddr, node_ca: &Path) -> String {
   data_dir = "{directory}"
   log_level = "ERROR"
   ca_key_type = "ec-p256"
+  experimental {{
+    events_based_cache = true
+  }}
   ratelimit {{
     attestation = false
     signing = false

@@ -20,8 +20,9 @@ const SPIRE_RAMP: Duration = Duration::from_secs(180);
 const SPIRE_WARM_UP: Duration = Duration::from_secs(60);
 /// Two slow cores can start 1,000 nodes in this time. A node that falls behind gets a later TTL and renews too late.
 const RAMP: Duration = Duration::from_secs(300);
-/// By then, the last agent has checked its first SVID in the audit log, and late pods renew at their full rate.
-const WARM_UP: Duration = Duration::from_secs(185);
+/// By then, the last agent has checked its first SVID in the audit log, late pods renew at their full rate, and each token
+/// has been fetched twice, after which its agent renews it ahead of time.
+const WARM_UP: Duration = Duration::from_secs(305);
 /// Each step updates all connected agents. With fewer, the renewals' jitter would not fill the gaps between the steps.
 const TTL_STEPS: u32 = 33;
 /// Mintmark's agent divides a renewal period into this many slots, and sends one request for the SVIDs in a slot.
