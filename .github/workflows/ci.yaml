@@ -44,6 +44,7 @@ jobs:
           - {group: hosts, builds: release}
           - {group: lifecycle, builds: release}
           - {group: fleet, builds: release}
+          - {group: overload, builds: release}
           - {group: faults, builds: simulation}
           - {group: scenarios, builds: simulation}
     steps:

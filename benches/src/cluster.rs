@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::admin::{Admin, SpireApiServer};
+use crate::control_group::ControlGroup;
 use crate::daemon::Daemon;
 use crate::delay_proxy::{self, Link};
 use crate::metrics::{self, Metrics};
@@ -55,7 +56,7 @@ impl Server {
 }
 
 pub struct Cluster {
-    // Fields are dropped in order: the processes end before their directory is removed.
+    // Fields are dropped in order: the processes end before their directory and control groups are removed.
     pub servers: Vec<Server>,
     pub binary: PathBuf,
     pub node_ca: NodeCa,
@@ -63,6 +64,9 @@ pub struct Cluster {
     pub link: Option<watch::Sender<Link>>,
     /// TOML tables for servers that are added later. `{dir}` stands for a server's directory.
     pub extra_config: String,
+    /// Whether each Mintmark server that is added later runs in its own control group.
+    pub uses_control_groups: bool,
+    control_groups: Vec<ControlGroup>,
     proxies: JoinSet<()>,
     directory: TempDir,
 }
@@ -78,6 +82,8 @@ impl Cluster {
             node_ca,
             link: None,
             extra_config: String::new(),
+            uses_control_groups: false,
+            control_groups: Vec::new(),
             proxies: JoinSet::new(),
             directory,
         })
@@ -151,8 +157,7 @@ agent_path_template = "{AGENT_PATH_TEMPLATE}"
 {extra}
 "#
             );
-            let arguments = ["server", "run", "--config"];
-            Daemon::start(&self.binary, &arguments, &directory, &config)?
+            self.start_daemon(&name, &directory, &config)?
         } else {
             ensure!(self.servers.is_empty(), "SPIRE runs as a single server");
             let config = spire::config(&directory, api, &node_ca);
@@ -172,6 +177,38 @@ agent_path_template = "{AGENT_PATH_TEMPLATE}"
         server.wait_until_issuing().await?;
         self.servers.push(server);
         Ok(())
+    }
+
+    fn start_daemon(&mut self, name: &str, directory: &Path, config: &str) -> Result<Daemon> {
+        let arguments = ["server", "run", "--config"];
+        if !self.uses_control_groups {
+            return Daemon::start(&self.binary, &arguments, directory, config);
+        }
+        // With the highest weight, only its quota slows the server down.
+        let group = ControlGroup::create(name, 100)?;
+        let shell_arguments = group.shell_arguments();
+        self.control_groups.push(group);
+        let mut all = Vec::from_iter(shell_arguments.iter().map(String::as_str));
+        all.push(self.binary.to_str().context("the path is not UTF-8")?);
+        all.extend(arguments);
+        Daemon::start(Path::new("sh"), &all, directory, config)
+    }
+
+    /// Limits each server that has a control group. `None` removes the limit.
+    pub fn set_cpu_quota(&self, cores: Option<f64>) -> Result<()> {
+        self.control_groups
+            .iter()
+            .try_for_each(|group| group.set_quota(cores))
+    }
+
+    /// Kills all servers, and then starts them again.
+    pub fn restart_all(&mut self) -> Result<()> {
+        self.servers
+            .iter_mut()
+            .for_each(|server| server.daemon.kill());
+        self.servers
+            .iter_mut()
+            .try_for_each(|server| server.daemon.restart())
     }
 
     async fn advertised_peer_address(&mut self, peer: SocketAddr) -> Result<SocketAddr> {

@@ -21,6 +21,7 @@
 pub mod admin;
 pub mod agent_session;
 pub mod cluster;
+pub mod control_group;
 pub mod daemon;
 pub mod delay_proxy;
 pub mod dev_cluster;

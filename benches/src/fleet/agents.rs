@@ -230,22 +230,12 @@ impl Fleet {
             // Agents spread their proofs over 180 ms for each agent in the fleet, up to three minutes.
             let limit = Duration::from_millis(8_000 + 180 * self.agents.len().min(1_000) as u64);
             if self.processes.is_some() {
-                let _ = tokio::time::timeout(limit, self.wait_for_proofs()).await;
+                let _ = tokio::time::timeout(limit, wait_for_proofs(&self.probe_addresses)).await;
             } else {
                 tokio::time::sleep(limit).await;
             }
         }
         start.until_now(&self.cluster).await
-    }
-
-    /// Waits until each agent process has found its first SVID in the audit log. Polling the servers would add to their cost.
-    async fn wait_for_proofs(&self) {
-        let has_proof = |metrics: Metrics| metrics.get("agent_svids_in_log_total") >= Some(1.0);
-        for address in &self.probe_addresses {
-            while !Metrics::scrape(*address).await.is_ok_and(has_proof) {
-                tokio::time::sleep(Duration::from_millis(250)).await;
-            }
-        }
     }
 
     /// Waits until the servers have committed nothing for a while, but at most half a minute.
@@ -270,8 +260,18 @@ impl Fleet {
     }
 }
 
+/// Waits until each agent process has found its first SVID in the audit log. Polling the servers would add to their cost.
+pub async fn wait_for_proofs(probe_addresses: &[SocketAddr]) {
+    let has_proof = |metrics: Metrics| metrics.get("agent_svids_in_log_total") >= Some(1.0);
+    for address in probe_addresses {
+        while !Metrics::scrape(*address).await.is_ok_and(has_proof) {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+}
+
 /// A free port on a new loopback address. On a shared address, agents that have not started yet could get the same port.
-fn probe_address() -> Result<SocketAddr> {
+pub fn probe_address() -> Result<SocketAddr> {
     static NEXT: AtomicU32 = AtomicU32::new(Ipv4Addr::new(127, 32, 0, 1).to_bits());
     let address = Ipv4Addr::from(NEXT.fetch_add(1, Relaxed));
     Ok(TcpListener::bind((address, 0))?.local_addr()?)

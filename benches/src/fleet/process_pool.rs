@@ -18,16 +18,19 @@ use tokio::sync::watch;
 use super::agent_process::{agent_config, follow_workload};
 use super::agent_view::AgentView;
 use crate::agent_session::Evidence;
+use crate::control_group::ControlGroup;
 use crate::process;
 
 /// Of a release build, including the kernel's share and the agent's connection on a server.
 const MIB_PER_AGENT: f64 = 4.0;
 /// An idle agent has three to five threads, and starts more to write files.
 const THREADS_PER_AGENT: usize = 12;
+pub const NICENESS: i8 = 10;
 
 pub struct ProcessPool {
     binary: PathBuf,
     children: Mutex<Vec<Child>>,
+    group: Option<ControlGroup>,
     directory: TempDir,
     /// Holds the preloaded library, because `/dev/shm` may be mounted with `noexec`.
     build: TempDir,
@@ -35,6 +38,10 @@ pub struct ProcessPool {
 
 impl ProcessPool {
     pub fn new(binary: &Path) -> Result<Arc<Self>> {
+        Self::in_group(binary, None)
+    }
+
+    pub fn in_group(binary: &Path, group: Option<ControlGroup>) -> Result<Arc<Self>> {
         let directory = tempfile::tempdir_in("/dev/shm")?;
         let build = tempfile::tempdir()?;
         std::fs::write(build.path().join("relro.c"), include_str!("share_relro.c"))?;
@@ -48,11 +55,12 @@ impl ProcessPool {
         let pool = Self {
             binary: binary.canonicalize()?,
             children: Mutex::default(),
+            group,
             directory,
             build,
         };
         // Otherwise a broken launcher would appear only as a timeout of every agent.
-        let trial = pool.command().arg("--version").output()?;
+        let trial = pool.command(NICENESS).arg("--version").output()?;
         ensure!(trial.status.success(), "cannot start agents: {trial:?}");
         Ok(Arc::new(pool))
     }
@@ -82,6 +90,26 @@ impl ProcessPool {
         extra_config: &str,
         views: watch::Sender<AgentView>,
     ) -> Result<(PathBuf, BoxFuture<'static, Result<()>>)> {
+        let directory = self.write_files(servers, pin, evidence, extra_config)?;
+        // Tasks outlive the fleet, but the processes must end before the servers do.
+        let (pool, path) = (Arc::downgrade(self), directory.clone());
+        let running = async move {
+            pool.upgrade()
+                .context("the fleet has ended")?
+                .spawn(&directory, NICENESS)?;
+            follow_workload(directory, views).await
+        };
+        Ok((path, running.boxed()))
+    }
+
+    /// Returns the directory to pass to [`Self::spawn`].
+    pub fn write_files(
+        &self,
+        servers: &[String],
+        pin: &[u8],
+        evidence: &Evidence,
+        extra_config: &str,
+    ) -> Result<PathBuf> {
         let directory = tempfile::tempdir_in(&self.directory)?.keep();
         let config = agent_config(&directory, servers, pin) + &install(evidence, &directory)?;
         // Otherwise every agent would hash the generator's executable.
@@ -89,21 +117,17 @@ impl ProcessPool {
             directory.join("config.toml"),
             config + "\nworkload.discover_path = false\n" + extra_config,
         )?;
-        // Tasks outlive the fleet, but the processes must end before the servers do.
-        let (pool, path) = (Arc::downgrade(self), directory.clone());
-        let running = async move {
-            pool.upgrade()
-                .context("the fleet has ended")?
-                .spawn(&directory)?;
-            follow_workload(directory, views).await
-        };
-        Ok((path, running.boxed()))
+        Ok(directory)
     }
 
-    fn command(&self) -> Command {
+    fn command(&self, niceness: i8) -> Command {
         let mut command = Command::new("nice");
+        command.args(["-n", &niceness.to_string()]);
+        if let Some(group) = &self.group {
+            command.arg("sh").args(group.shell_arguments());
+        }
         command
-            .args("-n 10 choom -n 1000 -- setarch --addr-no-randomize env".split(' '))
+            .args("choom -n 1000 -- setarch --addr-no-randomize env".split(' '))
             .arg(format!(
                 "LD_PRELOAD={}/relro.so",
                 self.build.path().display()
@@ -114,9 +138,9 @@ impl ProcessPool {
         command
     }
 
-    fn spawn(&self, directory: &Path) -> Result<()> {
+    pub fn spawn(&self, directory: &Path, niceness: i8) -> Result<()> {
         let log = File::create(directory.join("output.log"))?;
-        let mut command = self.command();
+        let mut command = self.command(niceness);
         command
             .args(["agent", "run", "--config"])
             .arg(directory.join("config.toml"));

@@ -16,7 +16,8 @@ use super::usage::Usage;
 #[derive(Debug, Clone)]
 pub struct Row {
     time: Option<String>,
-    scenario: Scenario,
+    /// The scenario, and the label if there is one.
+    name: String,
     figures: Vec<(String, f64)>,
     errors: BTreeMap<String, u64>,
 }
@@ -25,7 +26,7 @@ impl Row {
     pub fn new(scenario: Scenario) -> Self {
         Self {
             time: None,
-            scenario,
+            name: scenario.name(),
             figures: Vec::new(),
             errors: BTreeMap::new(),
         }
@@ -34,6 +35,13 @@ impl Row {
     #[must_use]
     pub fn timestamped(mut self) -> Self {
         self.time = Some(SystemClock.now().to_string());
+        self
+    }
+
+    /// Names the part of the scenario that the row describes.
+    #[must_use]
+    pub fn labelled(mut self, label: &str) -> Self {
+        self.name = format!("{}: {label}", self.name);
         self
     }
 
@@ -144,7 +152,7 @@ impl Report {
         let mut summary = Summary::default();
         for row in windows {
             summary.start_run(&self.target);
-            summary.add(&row.scenario.name(), &row.figures);
+            summary.add(&row.name, &row.figures);
         }
         let table = summary.to_markdown(&[self.target.as_str()]);
         println!(
@@ -154,7 +162,7 @@ impl Report {
     }
 
     pub fn add(&mut self, row: Row) {
-        let scenario = row.scenario.name();
+        let scenario = row.name;
         self.summary.add(&scenario, &row.figures);
         let figures = row.figures.iter();
         let figures = figures.map(|(name, value)| format!("{name}={value}"));

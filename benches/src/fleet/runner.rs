@@ -11,8 +11,8 @@ use super::agents::Fleet;
 use super::report::{Report, Row};
 use super::scenario::{
     agent_renewal, ban, compromise, console, counts, day, delay, growth, half_load, idle,
-    large_agent, leader_failure, new_entry, overload, reconnect, renewal, rotation, scale_out,
-    shared_entries, soak, throughput, window,
+    large_agent, leader_failure, new_entry, overload, quota, reconnect, renewal, rotation,
+    scale_out, shared_entries, soak, throughput, window,
 };
 use super::settings::{Scenario, Settings};
 use crate::cluster::Cluster;
@@ -43,6 +43,7 @@ pub fn run(binary: &Path, settings: &Settings, limit: Duration, report: &mut Rep
             Scenario::Day => day::run(binary, settings, report).boxed_local(),
             Scenario::Delay => delay::run(binary, settings, report).boxed_local(),
             Scenario::Overload => overload::run(binary, settings, report).boxed_local(),
+            Scenario::Quota => quota::run(binary, settings, report).boxed_local(),
             Scenario::ScaleOut => scale_out::run(binary, settings, report).boxed_local(),
             Scenario::Soak => soak::run(binary, settings, report).boxed_local(),
             Scenario::Window => window::run(binary, settings, report).boxed_local(),

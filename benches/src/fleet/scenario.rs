@@ -14,6 +14,7 @@ pub mod large_agent;
 pub mod leader_failure;
 pub mod new_entry;
 pub mod overload;
+pub mod quota;
 pub mod reconnect;
 pub mod renewal;
 pub mod rotation;

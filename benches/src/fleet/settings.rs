@@ -1,5 +1,7 @@
 //! The scenarios of a run, and their sizes.
 
+use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -43,6 +45,8 @@ pub enum Scenario {
     Day,
     /// Goodput at a multiple of the peak throughput
     Overload,
+    /// Check that three servers with twice the CPU of their steady state get through each of --events; needs root
+    Quota,
     /// CPU of each server for the same load with and without non-voting servers
     ScaleOut,
     /// Check that memory, file descriptors and latency stay flat with short TTLs
@@ -92,15 +96,34 @@ impl Scenario {
     }
 }
 
+/// The fleet-wide events of `quota`, in the order in which they run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Event {
+    /// All agents start at once
+    Enrolment,
+    /// The X.509 CA and all its SVIDs are replaced
+    Rotation,
+    /// All servers are killed and restarted
+    Restart,
+    /// The leader is killed, and does not return
+    Loss,
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().unwrap().get_name())
+    }
+}
+
 #[derive(Debug, Clone, Args)]
 pub struct Settings {
     /// Scenarios to run
     #[arg(long, value_delimiter = ',', default_value = "enrol,idle,new-entry")]
     pub scenarios: Vec<Scenario>,
-    /// Sizes through which the fleet grows. compromise, shared-entries, console, day and soak use the first
+    /// Sizes through which the fleet grows. compromise, shared-entries, console, day, quota and soak use the first
     #[arg(long, value_delimiter = ',', default_value = "100")]
     pub agents: Vec<usize>,
-    /// Voting servers. delay and scale-out always have three, and SPIRE one
+    /// Voting servers. delay, quota and scale-out always have three, and SPIRE one
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     pub servers: u8,
     /// Run each agent as a process of the binary under test, instead of embedding this build's agent
@@ -175,6 +198,22 @@ pub struct Settings {
     /// SVIDs in each request of overload. Small batches overload the generator first
     #[arg(long, default_value_t = 50)]
     pub overload_batch: usize,
+    /// Events of quota
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "enrolment,rotation,restart,loss"
+    )]
+    pub events: Vec<Event>,
+    /// CPU limit of each server in quota, in percent of a core [default: twice the mean of their steady state]
+    #[arg(long)]
+    pub cpu_quota_percent: Option<f64>,
+    /// Build that the agents of quota run [default: the binary under test]
+    #[arg(long)]
+    pub agent_binary: Option<PathBuf>,
+    /// Directory in which quota saves the daemons' logs and metrics
+    #[arg(long, default_value = "target/fleet-logs")]
+    pub logs: PathBuf,
     /// SVIDs per second in scale-out
     #[arg(long, default_value_t = 500.0)]
     pub scale_out_rate: f64,

@@ -72,10 +72,11 @@ impl Sample {
         self.servers.iter().map(|one| one.metrics.get(suffix)).sum()
     }
 
-    fn term(&self) -> Option<f64> {
+    fn highest(&self, suffix: &str) -> Option<f64> {
         let servers = self.servers.iter();
-        let terms = servers.filter_map(|one| one.metrics.get("raft_term"));
-        terms.reduce(f64::max)
+        servers
+            .filter_map(|one| one.metrics.get(suffix))
+            .reduce(f64::max)
     }
 }
 
@@ -157,12 +158,12 @@ impl Usage {
         Some(total? / self.end.servers.len() as f64)
     }
 
-    /// Raft entries that were applied, as the mean over the servers.
+    /// Raft entries that were applied. Unlike a counter, the index survives a restart.
     pub fn commits(&self) -> Option<f64> {
-        Some(self.increase("raft_applied_index")? / self.end.servers.len() as f64)
+        Some(self.end.highest("raft_applied_index")? - self.start.highest("raft_applied_index")?)
     }
 
     pub fn term_changes(&self) -> Option<f64> {
-        Some(self.end.term()? - self.start.term()?)
+        Some(self.end.highest("raft_term")? - self.start.highest("raft_term")?)
     }
 }

@@ -129,7 +129,7 @@ async fn rotate(mut server: ProbedServer) -> Result<Counts> {
     let rotating = async {
         let agent = &server.fleet.agents[0];
         let old = agent.view.borrow().x509_authorities.clone();
-        rotation::start(&server.fleet).await?;
+        rotation::start(server.fleet.cluster.admin()).await?;
         agent
             .wait_until(|view| view.x509_authorities.is_disjoint(&old))
             .await

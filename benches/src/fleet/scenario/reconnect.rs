@@ -12,11 +12,7 @@ use crate::fleet::usage::Sample;
 pub async fn run(fleet: &mut Fleet, report: &mut Report) -> Result<()> {
     let expected = fleet.connected().await;
     let start = Sample::take(&fleet.cluster).await;
-    let servers = &mut fleet.cluster.servers;
-    servers.iter_mut().for_each(|server| server.daemon.kill());
-    for server in servers {
-        server.daemon.restart()?;
-    }
+    fleet.cluster.restart_all()?;
     let restarted = Instant::now();
     let mut row = Row::new(Scenario::Reconnect).count("agents", fleet.agents.len());
     row = row.with("connected_before", expected);

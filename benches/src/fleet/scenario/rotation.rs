@@ -7,6 +7,7 @@ use mintmark_proto::mintmark::cluster::v1::ReplaceAuthoritiesRequest;
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 
 use super::renewal::start_renewals;
+use crate::admin::Admin;
 use crate::fleet::agents::Fleet;
 use crate::fleet::report::{Report, Row};
 use crate::fleet::settings::Scenario;
@@ -50,13 +51,13 @@ fn add_renewals(row: Row, name: &str, fleet: &Fleet) -> Row {
 }
 
 /// Starts a rotation, and returns the servers' forecast of its duration in seconds.
-pub async fn start(fleet: &Fleet) -> Result<Option<f64>> {
+pub async fn start(admin: &Admin) -> Result<Option<f64>> {
     let request = ReplaceAuthoritiesRequest {
         kinds: vec![AuthorityKind::X509.into()],
         keep_old: false,
         deadline_seconds: 0,
     };
-    let mut client = fleet.cluster.admin().cluster();
+    let mut client = admin.cluster();
     let response = client.replace_authorities(request).await?;
     Ok(response.into_inner().replacement.and_then(|replacement| {
         Some((replacement.parts.first()?.expected_by_ms - replacement.started_at_ms) as f64 / 1e3)
@@ -67,7 +68,7 @@ pub async fn start(fleet: &Fleet) -> Result<Option<f64>> {
 pub async fn measure(fleet: &Fleet, row: Row, report: &mut Report) -> Result<()> {
     let admin = fleet.cluster.admin();
     let (cost, started) = (FleetCost::start(fleet).await, Instant::now());
-    let forecast_seconds = start(fleet).await?;
+    let forecast_seconds = start(admin).await?;
     let mut rotation_seconds = None;
     while rotation_seconds.is_none() && started.elapsed() < fleet.settings.patience() {
         tokio::time::sleep(Duration::from_millis(500)).await;
