@@ -2,6 +2,9 @@
 //!
 //! A handshake yields the peer's certificates and a channel binding value. The caller's configuration is read for each
 //! connection, so certificates rotate without restarting a listener. The verifiers are in `mintmark_identity::tls`.
+//!
+//! rustls's state is boxed, because each future that wraps it would reserve room for another copy, and a busy server queues
+//! thousands of handshakes.
 
 use std::fmt;
 use std::io;
@@ -9,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use rustls::server::Acceptor;
 use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::AsyncWriteExt as _;
@@ -78,9 +82,9 @@ pub fn accept(
 pub(crate) async fn read_client_hello(
     stream: BoxStream,
     timeout: Duration,
-) -> io::Result<StartHandshake<BoxStream>> {
-    let acceptor = rustls::server::Acceptor::default();
-    within(timeout, LazyConfigAcceptor::new(acceptor, stream)).await
+) -> io::Result<Box<StartHandshake<BoxStream>>> {
+    let hello = Box::pin(LazyConfigAcceptor::new(Acceptor::default(), stream));
+    within(timeout, hello).await.map(Box::new)
 }
 
 /// Makes a gRPC client ask busy servers for [priority](crate::work_queue::Priority::OperatorHandshake).
@@ -102,11 +106,11 @@ pub(crate) fn claims_operator(hello: &StartHandshake<BoxStream>) -> bool {
 
 /// The second half of [`accept`]. The key exchange and signing happen on the first poll.
 pub(crate) async fn answer_client_hello(
-    hello: StartHandshake<BoxStream>,
+    hello: Box<StartHandshake<BoxStream>>,
     config: Arc<ServerConfig>,
     handshake_timeout: Duration,
 ) -> io::Result<TlsServerStream> {
-    let handshake = flush_alert(hello.into_stream(config).into_fallible());
+    let handshake = flush_alert(Box::pin(hello.into_stream(config).into_fallible()));
     let stream = within(handshake_timeout, handshake).await?;
     let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
     Ok(TlsStream {
@@ -128,7 +132,8 @@ pub fn connect(
 ) -> BoxFuture<'static, io::Result<TlsClientStream>> {
     Box::pin(async move {
         let handshake = TlsConnector::from(config).connect(name, stream);
-        let stream = within(handshake_timeout, flush_alert(handshake.into_fallible())).await?;
+        let finishing = flush_alert(Box::pin(handshake.into_fallible()));
+        let stream = within(handshake_timeout, finishing).await?;
         let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
         Ok(TlsStream {
             stream: Box::new(stream),

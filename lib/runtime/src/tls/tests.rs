@@ -46,6 +46,13 @@ async fn both_sides_see_the_other_and_share_one_value() {
     assert!(!format!("{server:?}").contains("exporter"));
 }
 
+#[test]
+fn a_servers_handshake_reserves_no_room_for_copies_of_its_state() {
+    let handshake = accept(pipe().0, TestCa::new().server_config("localhost"), LIMIT);
+    let bytes = size_of_val(&*handshake);
+    assert!(bytes < size_of::<rustls::ServerConnection>(), "{bytes}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_shared_value_differs_between_connections() {
     let pki = TestCa::new();
