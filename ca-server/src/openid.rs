@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::State as Shared;
 use axum::response::{IntoResponse, Response};
+use ca_server_api::Components;
 use http::{HeaderName, Method, StatusCode, Uri, header};
 use mintmark_consensus::Consensus;
 use mintmark_federation::web_certificate::{WebCertificateOptions, spawn_web_certificate};
@@ -18,11 +19,9 @@ use mintmark_identity::clock::Clock;
 use mintmark_identity::tls::{TlsConfigError, public_server_config};
 use mintmark_queries::key_set_cache::key_set_max_age;
 use mintmark_runtime::drain::DrainWatch;
-use mintmark_runtime::host::Host;
 use mintmark_runtime::http::HttpServer;
-use mintmark_runtime::job_failures::{JobFailures, ServerJob};
+use mintmark_runtime::job_failures::ServerJob;
 use mintmark_runtime::network::Listener;
-use mintmark_runtime::task::Tasks;
 use mintmark_state::State;
 use serde::Serialize;
 
@@ -36,15 +35,20 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// # Errors
 /// Fails if the TLS configuration cannot be built, which does not happen in practice.
 pub fn spawn_openid_listener(
-    host: &Host,
-    consensus: &Consensus,
-    job_failures: &JobFailures,
+    components: &Components,
     listener: Box<dyn Listener>,
     settings: Option<&OpenIdListener>,
     drain: &DrainWatch,
-    tasks: &Tasks,
 ) -> Result<(), TlsConfigError> {
+    let Components {
+        host,
+        consensus,
+        job_failures,
+        serving: tasks,
+        ..
+    } = components;
     let mut server = HttpServer::new(openid_router(consensus.clone(), Arc::clone(&host.clock)));
+    server.limits.work_queue = Some(components.guard.admission.queue().clone());
     if let Some(files) = settings.and_then(|settings| settings.certificate.as_ref()) {
         let options = WebCertificateOptions {
             files: files.clone(),

@@ -88,16 +88,7 @@ impl ServerStartup {
             start_components(&host, &consensus, vault, &identity_files, &config, &tasks).await?;
         let identity_files = Arc::new(Mutex::new(identity_files));
         if let Some(listener) = openid_listener {
-            let (settings, failures) = (config.openid.as_ref(), &server.job_failures);
-            spawn_openid_listener(
-                &host,
-                &consensus,
-                failures,
-                listener,
-                settings,
-                &watch,
-                &server.serving,
-            )?;
+            spawn_openid_listener(&server, listener, config.openid.as_ref(), &watch)?;
         }
         start_audit_jobs(&server, &config, &tasks);
         start_integrations(&server, &config, &tasks);
