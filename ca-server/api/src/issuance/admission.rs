@@ -20,7 +20,7 @@ use crate::request_limits::{RequestLimit, SVID_BATCH_MAX};
 
 /// Cost of an attestation, resumption, token exchange or signed statement, expressed as a number of SVIDs.
 const ENROLMENT_COST: usize = 8;
-/// Cost of opening a stream, or of an inclusion proof.
+/// Cost of reading an agent's entries, of an inclusion proof, or of releasing a secret.
 const LOOKUP_COST: usize = 4;
 /// Rate at which an agent's SVIDs may overtake those of others. Requests beyond this rate get the next lower priority.
 const URGENT_RATE: Rate = Rate {
@@ -35,8 +35,10 @@ const DISK_FULL: Overloaded = Overloaded {
 /// The work that an agent requests with an [`Urgency`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentWork {
-    /// This many SVIDs for workloads.
+    /// This many X.509-SVIDs for workloads.
     Svids(usize),
+    /// One JWT-SVID.
+    Token,
     /// A renewal or re-attestation.
     OwnSvid,
     Proof,
@@ -136,6 +138,7 @@ impl Admission {
         };
         let (key, cost) = match work {
             AgentWork::Svids(count) => (agent.to_string(), count.min(SVID_BATCH_MAX)),
+            AgentWork::Token => (agent.to_string(), 1),
             // With a separate key, the agent's workloads cannot consume its queue share or its urgent requests.
             AgentWork::OwnSvid => (format!("own {agent}"), ENROLMENT_COST),
             AgentWork::Proof => (agent.to_string(), LOOKUP_COST),
@@ -143,6 +146,8 @@ impl Admission {
         let may_overtake = || self.urgent_claims.try_acquire(&key, cost).is_ok();
         let priority = match urgency {
             Urgency::Expiring if may_overtake() => Priority::Urgent,
+            // Older agents and SPIRE's send a whole rotation with this urgency, and tokens must not wait behind it.
+            Urgency::Normal if work == AgentWork::Token => Priority::Interactive,
             Urgency::Expiring | Urgency::Normal => Priority::Normal,
             Urgency::Deferrable => Priority::Deferrable,
             // An agent replaces its own SVID last, so agents finish a rotation one by one, which shows its pace.
@@ -191,13 +196,32 @@ impl Admission {
             .await
     }
 
-    /// Admits the opening of an agent's stream, without which the agent learns of no withdrawal.
+    /// Admits the opening of an agent's stream, or a SPIRE agent's poll, without which it learns of no withdrawal.
+    /// The entries must be read afterwards, because yielding after the read would let a ban overtake them.
     ///
     /// # Errors
     /// Fails if the request is shed.
-    pub async fn admit_stream(&self, agent: &SpiffeId) -> Result<WorkSlot, Overloaded> {
-        self.wait(Priority::Control, agent.as_str(), LOOKUP_COST)
-            .await
+    pub async fn admit_sync(&self, agent: &SpiffeId) -> Result<(), Overloaded> {
+        let slot = self
+            .wait(Priority::Control, agent.as_str(), LOOKUP_COST)
+            .await?;
+        slot.release_after_yield().await;
+        Ok(())
+    }
+
+    /// Admits the release of a secret's value to an agent. An update is less urgent, because every node may want it.
+    ///
+    /// # Errors
+    /// Fails if the request is shed.
+    pub async fn admit_secret(&self, agent: &str, is_update: bool) -> Result<WorkSlot, Overloaded> {
+        let priority = if is_update {
+            Priority::Normal
+        } else {
+            Priority::Interactive
+        };
+        let mut slot = self.wait(priority, agent, LOOKUP_COST).await?;
+        slot.yield_cpu().await;
+        Ok(slot)
     }
 
     fn check_disk(&self) -> Result<(), Overloaded> {

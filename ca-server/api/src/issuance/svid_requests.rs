@@ -190,7 +190,7 @@ impl SvidRequestHandler {
     ) -> Result<SignedJwt, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
         let subject = requested_entry.subject(&agent)?;
-        let slot = self.admission.admit(&agent.id, AgentWork::Svids(1), turn);
+        let slot = self.admission.admit(&agent.id, AgentWork::Token, turn);
         let slot = slot.await?;
         // Tokens have their own buckets, so that they never delay a certificate renewal.
         let key = format!("{} {}", agent.id, requested_entry.entry_id);

@@ -31,7 +31,7 @@ impl RequestGuard {
         let header = request.metadata().get(URGENCY_HEADER);
         let claimed = Urgency::from_header(header.map(|value| value.as_bytes()));
         let urgency = match work {
-            AgentWork::Svids(_) => claimed,
+            AgentWork::Svids(_) | AgentWork::Token => claimed,
             AgentWork::OwnSvid => self.own_svid_urgency(request.extensions(), claimed),
             AgentWork::Proof => claimed.min(Urgency::Deferrable),
         };

@@ -194,6 +194,16 @@ impl wire::entry_server::Entry for EntryService {
         self.0.rate_limit_report(&caller)?;
         // The slot is held while the response is built, so that an agent's concurrent calls are served one at a time.
         let mut slot = self.0.acquire_query_slot(&caller).await;
+        self.0
+            .admission
+            .admit_sync(&agent.id)
+            .await
+            .map_err(ApiError::from)?;
+        // The agent may have been banned while it waited.
+        let _permit = self
+            .0
+            .authorize(&request, Action::GetAuthorizedEntries)
+            .await?;
         self.0.check_fresh()?;
         let now = self.0.host.clock.now();
         let look =

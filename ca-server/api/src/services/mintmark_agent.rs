@@ -217,7 +217,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
     ) -> Result<Response<wire::IssueJwtResponse>, Status> {
         let (_, permit, turn) = self
             .guard
-            .authorize_work(&request, Action::IssueJwt, AgentWork::Svids(1))
+            .authorize_work(&request, Action::IssueJwt, AgentWork::Token)
             .await?;
         let request = request.get_ref();
         if !request.on_behalf_of.is_empty() {

@@ -327,6 +327,18 @@ impl SecretsService {
             if known == Some(found.version) {
                 return Ok((found.version, None));
             }
+            // Only a release is queued: a poll is cheap, and delivers withdrawals. `apply()` checks the access again.
+            let _slot = if entry_ids.is_some() {
+                let agent = &proposer.actor.spiffe_id;
+                Some(
+                    self.guard
+                        .admission
+                        .admit_secret(agent, known.is_some())
+                        .await?,
+                )
+            } else {
+                None
+            };
             let value = self.vault.open(&found.record)?;
             match self
                 .guard

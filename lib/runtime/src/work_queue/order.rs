@@ -9,8 +9,8 @@ const MAJORITY_SHARE: i64 = 3;
 
 /// The kind of queued work. Callers with the same priority are served round-robin.
 ///
-/// Authenticated work, from `Control` to `Deferrable`, starts in strict order. Anyone can create the other foreground
-/// kinds, so they get shares instead, and can neither starve nor be starved.
+/// Authenticated work, from `Control` to `Deferrable`, starts in order, except for the share of `Normal`. Anyone can
+/// create the other foreground kinds, so they get shares instead, and can neither starve nor be starved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     /// The TLS handshake of a client that claims to be an operator. Goes first, with up to a quarter of the capacity.
@@ -19,7 +19,9 @@ pub enum Priority {
     Control,
     /// Issuance that prevents an expiry.
     Urgent,
-    /// Issuance that a workload waits for.
+    /// Small work that fails a workload's call if it is shed.
+    Interactive,
+    /// Issuance that is needed soon, and that its caller retries. Gets a quarter while interactive work is waiting.
     Normal,
     /// Routine work whose caller does not wait long.
     Deferrable,
@@ -43,7 +45,10 @@ impl Priority {
     /// Whether such work waits while too much is unfinished. Connections never do, so that a stalled log does not make
     /// the server unreachable.
     pub(super) const fn needs_log(self) -> bool {
-        matches!(self, Self::Urgent | Self::Normal | Self::Deferrable) || self.is_background()
+        matches!(
+            self,
+            Self::Urgent | Self::Interactive | Self::Normal | Self::Deferrable
+        ) || self.is_background()
     }
 }
 
@@ -86,6 +91,7 @@ impl Quarter {
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     lanes: [Lane; Priority::Background as usize + 1],
+    workloads: Quarter,
     handshakes: Quarter,
     newcomers: Quarter,
     operators: Quarter,
@@ -112,11 +118,16 @@ impl Lanes {
     /// Takes the next waiter that is not background work.
     pub(super) fn pop_foreground(&mut self, has_log_room: bool) -> Option<Waiter> {
         use Priority::{
-            Control, Deferrable, Handshake, Normal, OperatorHandshake, Unauthenticated, Urgent,
+            Control, Deferrable, Handshake, Interactive, Normal, OperatorHandshake,
+            Unauthenticated, Urgent,
         };
         let ready = |priority: Priority| {
             let may_start = has_log_room || !priority.needs_log();
             (may_start && !self.lanes[priority as usize].is_empty()).then_some(priority)
+        };
+        let workloads = Sides {
+            minority: ready(Normal),
+            majority: ready(Interactive),
         };
         let handshakes = Sides {
             minority: ready(Handshake),
@@ -124,9 +135,10 @@ impl Lanes {
         };
         let newcomers = Sides {
             minority: self.handshakes.choose(handshakes),
-            majority: [Control, Urgent, Normal, Deferrable]
-                .into_iter()
-                .find_map(ready),
+            majority: ready(Control)
+                .or_else(|| ready(Urgent))
+                .or_else(|| self.workloads.choose(workloads))
+                .or_else(|| ready(Deferrable)),
         };
         let operators = Sides {
             minority: ready(OperatorHandshake),
@@ -135,6 +147,7 @@ impl Lanes {
         let next = self.operators.choose(operators)?;
         let waiter = self.of(next).pop()?;
         let cost = i64::from(super::units(waiter.cost));
+        self.workloads.charge(workloads, next, cost);
         self.handshakes.charge(handshakes, next, cost);
         self.newcomers.charge(newcomers, next, cost);
         self.operators.charge(operators, next, cost);

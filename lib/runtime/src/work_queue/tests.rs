@@ -65,6 +65,14 @@ async fn urgent_work_goes_first_and_callers_take_turns() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn interactive_work_overtakes_normal_work_but_does_not_starve_it() {
+    let mut work = vec![(Priority::Normal, "n"); 4];
+    work.extend([(Priority::Interactive, "i"); 7]);
+    work.extend([(Priority::Deferrable, "d"), (Priority::Urgent, "u")]);
+    assert_eq!(order(work).await.concat(), "uniiiniiinind");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unauthenticated_flood_gets_a_quarter() {
     for (flood, other) in [
         (Priority::Unauthenticated, Priority::Deferrable),

@@ -56,6 +56,7 @@ pub(super) fn sync_authorized_entries(
         let mask = first.output_mask;
         // The slot is held until the agent has read the response, which limits it to one response at a time.
         let mut slot = guard.acquire_query_slot(&caller).await;
+        guard.admission.admit_sync(&agent).await.map_err(ApiError::from)?;
         guard.check_fresh()?;
         let look = |state: &State, now| slot.run_timed(|| authorized_entries(state, &agent, now));
         let found = stream_caller.read(&guard, look).await?;

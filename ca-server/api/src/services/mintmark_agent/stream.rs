@@ -136,14 +136,12 @@ impl Session {
         });
         // This is the only place where an agent can trigger a scan of all its entries on demand.
         let mut turn = session.guard.acquire_query_slot(&caller).await;
-        let slot = session
+        session
             .guard
             .admission
-            .admit_stream(&session.agent.id)
+            .admit_sync(&session.agent.id)
             .await
             .map_err(ApiError::from)?;
-        // Yielding after the read would let a ban overtake the update that was read.
-        slot.release_after_yield().await;
         session.check_room_to_open(resume_from)?;
         let resume = |state: &State, now| {
             let shared = session.push_streams.shared_update(state);

@@ -5,6 +5,7 @@ use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{Actor, CreateEntries, RaiseFormat, actor};
 use mintmark_proto::mintmark::secrets::v1::secrets_server::Secrets as _;
 use mintmark_proto::mintmark::state::v1::{Entry, Selector};
+use mintmark_runtime::work_queue::Priority;
 use mintmark_state::FORMAT_NEWEST;
 use prost::Message as _;
 use tonic::Code;
@@ -117,6 +118,50 @@ async fn a_workload_gets_each_value_once_and_each_time_a_leaf_says_so() {
         .unwrap();
     let refused = service.release(&agent, &name, Some(&web), None).await;
     assert!(refused.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_server_queues_releases_but_not_polls_operators_or_withdrawals() {
+    let (server, service, agent) = Box::pin(server()).await;
+    let name: SecretName = "db".parse().unwrap();
+    let allow = wire::AllowEntryRequest {
+        name: "db".into(),
+        entry_id: "web".into(),
+    };
+    service.allow_entry(local_request(allow)).await.unwrap();
+    let entries = web();
+    let fetch = |known| Box::pin(service.release(&agent, &name, Some(&entries), known));
+    let known = fetch(None).await.unwrap().0;
+
+    let occupy = || {
+        server
+            .guard
+            .admission
+            .queue()
+            .admit(Priority::Normal, "", 500)
+    };
+    let slots = [occupy().await.unwrap(), occupy().await.unwrap()];
+    assert!(matches!(fetch(None).await, Err(ApiError::Overloaded(_))));
+    assert!(fetch(Some(known)).await.unwrap().1.is_none());
+    let read = wire::ReadSecretRequest { name: "db".into() };
+    service.read_secret(local_request(read)).await.unwrap();
+
+    let (queued, ()) = tokio::join!(fetch(None), async {
+        let withdraw = wire::WithdrawEntryRequest {
+            name: "db".into(),
+            entry_id: "web".into(),
+        };
+        service
+            .withdraw_entry(local_request(withdraw))
+            .await
+            .unwrap();
+        assert!(matches!(
+            fetch(Some(known)).await,
+            Err(ApiError::Refused { .. })
+        ));
+        drop(slots);
+    });
+    assert!(matches!(queued, Err(ApiError::Refused { .. })));
 }
 
 #[tokio::test(start_paused = true)]

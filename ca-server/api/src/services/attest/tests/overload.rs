@@ -136,6 +136,61 @@ async fn every_issuing_path_sheds_before_it_parses_a_csr_and_logs_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn tokens_overtake_the_rotation_batches_of_older_agents() {
+    let server = TestServer::issuing(false).await;
+    let (_, chain) = agent_with_an_entry(&server, &KeyPair::generate().unwrap()).await;
+    let batch = async |node: u32| {
+        let agent = SpiffeId::parse(&format!("spiffe://example.org/spire/agent/{node}")).unwrap();
+        let _slot = server
+            .guard
+            .admission
+            .admit(&agent, AgentWork::Svids(64), Turn::NORMAL)
+            .await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    };
+    let jwt = own::IssueJwtRequest {
+        entry_id: "web".into(),
+        audience: vec!["db".into()],
+        ..Default::default()
+    };
+    let rotation = futures_util::future::join_all((0..30).map(batch));
+    tokio::join!(rotation, async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let started = tokio::time::Instant::now();
+        let service = &server.services.mintmark_agent;
+        service
+            .issue_jwt(request_with_chain(jwt, &chain))
+            .await
+            .unwrap();
+        assert!(started.elapsed() < Duration::from_secs(1));
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_poll_for_entries_is_queued_and_sees_a_ban_that_overtook_it() {
+    let server = TestServer::issuing(false).await;
+    let (token, chain) = agent_with_an_entry(&server, &KeyPair::generate().unwrap()).await;
+    let poll = async || {
+        let request =
+            request_with_chain(entry_wire::GetAuthorizedEntriesRequest::default(), &chain);
+        server.services.entry.get_authorized_entries(request).await
+    };
+    let slots = saturate(&server).await;
+    hint(poll().await);
+    let (polled, ()) = tokio::join!(poll(), async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let id = Some(types::Spiffeid {
+            trust_domain: "example.org".to_owned(),
+            path: format!("/spire/agent/join_token/{token}"),
+        });
+        let ban = local_request(wire::BanAgentRequest { id });
+        server.services.agent.ban_agent(ban).await.unwrap();
+        drop(slots);
+    });
+    assert_eq!(polled.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test(start_paused = true)]
 async fn operators_are_not_shed() {
     let fixture = TestServer::issuing(false).await;
     let parts = &fixture;
