@@ -42,7 +42,7 @@ impl Deployment {
         let count = settings.agents.first().copied().unwrap_or(0);
         ensure!(count > 0, "quota needs at least one agent");
         // Otherwise hundreds of busy agents would starve the generator, and delay its requests.
-        let group = ControlGroup::create("agents", 4)?;
+        let group = ControlGroup::create("agents", 1)?;
         let agent_binary = settings.agent_binary.as_deref().unwrap_or(binary);
         let pool = ProcessPool::in_group(agent_binary, Some(group))?;
         pool.check_capacity(count)?;

@@ -90,7 +90,7 @@ impl Node {
             let svids = response
                 .svids
                 .iter()
-                .map(Svid::parse)
+                .map(|wire| Svid::parse(wire, &self.state()))
                 .collect::<Result<_>>()?;
             let bundle = response.svids.first().context("no SVID")?.bundle.to_vec();
             self.state
@@ -137,15 +137,24 @@ impl Node {
     }
 }
 
+#[derive(Clone)]
 struct Svid {
+    der: Vec<u8>,
     not_after: Timestamp,
     authority_key_id: Vec<u8>,
 }
 
 impl Svid {
-    fn parse(wire: &X509svid) -> Result<(String, Self)> {
+    fn parse(wire: &X509svid, state: &WorkloadState) -> Result<(String, Self)> {
+        // A new bundle repeats all of the fleet's SVIDs at once. Parsing them again would delay the timed requests.
+        if let Some(known) = state.svids.get(&wire.spiffe_id)
+            && known.der[..] == wire.x509_svid[..]
+        {
+            return Ok((wire.spiffe_id.clone(), known.clone()));
+        }
         let content = Certificate::parse(&wire.x509_svid)?.content;
         let svid = Self {
+            der: wire.x509_svid.to_vec(),
             not_after: content.validity.not_after,
             authority_key_id: content.authority_key_id.context("no authority key ID")?,
         };
@@ -230,6 +239,7 @@ mod tests {
 
     fn svids(authority: &str, not_after: i64) -> BTreeMap<String, Svid> {
         let svid = Svid {
+            der: Vec::new(),
             not_after: at(not_after),
             authority_key_id: authority.into(),
         };
