@@ -16,7 +16,7 @@ pub use self::calls::CallKind;
 use self::{budget::Budget, calls::Call, survey::Survey};
 use super::{
     failure::Failure,
-    timing::{BUSY_STEP, LINK_TIMEOUT, RETRY, RETRY_FIRST, jittered},
+    timing::{BUSY_STEP, CALL_PATIENCE, LINK_TIMEOUT, RETRY, RETRY_FIRST, jittered},
 };
 use crate::cache::state::AgentDenial;
 
@@ -190,6 +190,8 @@ pub struct Machine<A> {
     /// A denial, and when it takes effect unless a server contradicts it.
     denial: Option<(AgentDenial, Time)>,
     calls: BTreeMap<CallId, Call<A>>,
+    /// The link on which a caller has given up waiting. The next call is less patient, or it would give up too.
+    unanswered_link: Option<LinkId>,
     survey: Survey<A>,
     last_link: u64,
     random_state: u64,
@@ -211,6 +213,7 @@ impl<A: Clone + Eq> Machine<A> {
             budget: Budget::FULL,
             denial: None,
             calls: BTreeMap::new(),
+            unanswered_link: None,
             survey: Survey::IDLE,
             last_link: 0,
             random_state: seed,
@@ -433,7 +436,10 @@ impl<A: Clone + Eq> Machine<A> {
         for index in 0..self.servers.len() {
             let Server { link, failures, .. } = self.servers[index];
             let Some(link) = link else { continue };
-            if !self.has_passed(link.progress_at.max(failures.retry_at) + LINK_TIMEOUT) {
+            // A link outlasts the backoff of its address, so that the retry needs no handshake.
+            let expires_at =
+                (link.progress_at + LINK_TIMEOUT).max(failures.retry_at + CALL_PATIENCE);
+            if !self.has_passed(expires_at) {
                 continue;
             }
             if link.phase == Phase::Ready {

@@ -22,8 +22,8 @@ pub const STAGGER: Duration = Duration::from_millis(500);
 /// The head start of a TCP connection after a missed heartbeat. A ban needs the responses of two servers, and a more
 /// distant node has no time to ask them in turn.
 pub const FAILOVER_STAGGER: Duration = Duration::from_millis(100);
-/// How long a link may make no progress. A server starts or sheds a handshake or a call in under half of this time, so an
-/// agent never abandons or repeats one that the server is about to pay for.
+/// How long a link may make no progress. A server answers or sheds a handshake in under half of this time, so an agent
+/// never abandons one that the server is about to pay for.
 pub const LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other servers have to contradict a denial. It allows for connecting at a round-trip time of 300 ms.
 pub const CONTRADICTION_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -35,13 +35,15 @@ pub const BUSY_STEP: Duration = Duration::from_secs(1);
 /// How long the servers then count as busy. It delays a failover by under 6 s, as the guarantees allow under overload.
 pub const BUSY_PERIOD: Duration = Duration::from_secs(9);
 /// How long an agent opens no connection after a server has shed one.
-pub const SHED_PAUSE: Backoff = Backoff::new(BUSY_STEP, LINK_TIMEOUT);
+pub const SHED_PAUSE: Backoff = Backoff::new(BUSY_STEP, BUSY_PERIOD);
 
 /// How long after the loss of the stream a call waits for the next one, although every address has failed.
 pub const RECONNECTION_WAIT: Duration = Duration::from_secs(5);
 /// How long a call waits for a server without heartbeats before it also tries another. A commit across regions takes up
 /// to 1.5 s.
 pub const CALL_PATIENCE: Duration = Duration::from_secs(4);
+/// The same while heartbeats arrive. A busy server sheds the request sooner, and workloads wait longer.
+pub const LIVE_SERVER_PATIENCE: Duration = Duration::from_secs(6);
 /// How long a call waits for its first connection, and then for a response. It outlasts an election.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same for a call that a server may park.

@@ -224,7 +224,7 @@ async fn a_failed_poll_is_repeated_early_only_if_the_secret_may_be_withdrawn() {
 #[tokio::test(start_paused = true)]
 async fn servers_that_finish_no_handshake_get_few_connections() {
     // They hang, or close each connection as a server that sheds handshakes does.
-    for (hold_ms, expected) in [(60_000, 15..=20), (1_400, 7..=14)] {
+    for (hold_ms, expected) in [(60_000, 15..=20), (1_400, 12..=24)] {
         let mut bed = Bed::new().await;
         bed.start().await.stop().await;
         let (host, any_port) = (bed.host(), "127.0.0.1:0".parse().unwrap());

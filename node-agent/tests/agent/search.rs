@@ -102,7 +102,7 @@ async fn a_link_is_closed_when_the_authority_of_its_server_is_revoked() {
     // A hung call opens a link to the other server. Only that link depends on the new authority.
     bed.world.gate.send_replace(false);
     bed.world.put_entry(entry("a", "/a"));
-    sleep(Duration::from_secs(8)).await;
+    sleep(Duration::from_secs(4)).await;
     assert_eq!(handshakes_after_update().await, 1);
     assert_eq!(handshakes_after_update().await, 0);
     bed.world

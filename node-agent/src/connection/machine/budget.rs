@@ -3,7 +3,7 @@
 //! A server that responds late is busy, and so probably are the others. One that refuses the connection or never responds
 //! is dead, which delays nothing here.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use mintmark_runtime::backoff::Backoff;
 
@@ -44,13 +44,19 @@ impl Budget {
     }
 
     /// A pause is never extended, or one server could keep the agent from all others.
-    pub(super) fn record_shedding(&mut self, now: Time, pause_min: Duration, jitter_seed: u64) {
+    pub(super) fn record_shedding(
+        &mut self,
+        now: Time,
+        limits: RangeInclusive<Duration>,
+        jitter_seed: u64,
+    ) {
         if !self.was_busy_recently(now) {
             self.pauses.reset();
         }
         self.record_slowness(now);
         if self.paused_until <= now {
-            self.paused_until = now + self.pauses.next_delay(jitter_seed).max(pause_min);
+            let pause = self.pauses.next_delay(jitter_seed);
+            self.paused_until = now + pause.max(*limits.start()).min(*limits.end());
         }
     }
 

@@ -12,7 +12,8 @@ use super::{Action, CallId, LinkId, Machine, Phase, Server, StreamHealth, Time};
 use crate::connection::{
     failure::Failure,
     timing::{
-        BACKGROUND_TIMEOUT, CALL_PATIENCE, CALL_TIMEOUT, LINK_TIMEOUT, RECONNECTION_WAIT, RETRY,
+        BACKGROUND_TIMEOUT, CALL_PATIENCE, CALL_TIMEOUT, LIVE_SERVER_PATIENCE, RECONNECTION_WAIT,
+        RETRY,
     },
 };
 
@@ -150,8 +151,17 @@ impl<A: Clone + Eq> Machine<A> {
     }
 
     pub(super) fn end_call(&mut self, id: CallId, link: Option<LinkId>) {
-        let call = self.calls.remove(&id);
-        let (Some(call), Some(index)) = (call, link.and_then(|link| self.server_of(link))) else {
+        let Some(call) = self.calls.remove(&id) else {
+            return;
+        };
+        let overdue = call
+            .in_flight()
+            .find(|one| !call.is_background && one.sent_at + CALL_PATIENCE < self.now);
+        match link {
+            Some(_) => self.unanswered_link = None,
+            None => self.unanswered_link = overdue.map(|one| one.link).or(self.unanswered_link),
+        }
+        let Some(index) = link.and_then(|link| self.server_of(link)) else {
             return;
         };
         let answered = link.and_then(|link| call.request_on(link));
@@ -259,12 +269,14 @@ impl<A: Clone + Eq> Machine<A> {
             server.link.is_some_and(|link| link.is_being_established())
                 && server.failures.last != Some(Failure::TimedOut)
         };
+        // A stale server has responded, and asking it again would only add to its load.
+        let expects_stream = self.stream.is_none()
+            && (!self.has_passed(self.fresh_at + RECONNECTION_WAIT)
+                || self.budget.was_busy_recently(self.now));
         call.kind == CallKind::Authenticated
             && !call.is_denied
             && !self.has_fresh_stream()
-            && (!self.has_passed(self.fresh_at + RECONNECTION_WAIT)
-                || self.stream.is_none() && self.budget.was_busy_recently(self.now)
-                || self.has_svid && self.servers.iter().any(is_on_its_way))
+            && (expects_stream || self.has_svid && self.servers.iter().any(is_on_its_way))
     }
 
     fn send(&mut self, id: CallId, call: &mut Call<A>, link: LinkId, address: A) {
@@ -289,9 +301,11 @@ impl<A: Clone + Eq> Machine<A> {
         if !call.is_denied {
             call.next_request_at = if call.is_background {
                 call.deadline
-            } else if self.has_fresh_stream() && self.stream_link() == Some(link) {
-                // The stream reveals a dead server sooner, and a busy one sheds the request.
-                self.now + LINK_TIMEOUT
+            } else if self.has_fresh_stream()
+                && self.stream_link() == Some(link)
+                && self.unanswered_link != Some(link)
+            {
+                self.now + LIVE_SERVER_PATIENCE
             } else {
                 self.now + CALL_PATIENCE
             };
@@ -337,6 +351,13 @@ impl<A: Clone + Eq> Machine<A> {
         !self.calls.is_empty()
             && !self.has_stream_at(&server.address)
             && self.calls.values().any(is_match)
+    }
+
+    /// Returns true if a caller is waiting, and all of its requests have failed.
+    pub(super) fn has_failed_call(&self) -> bool {
+        self.calls.values().any(|call| {
+            !call.is_background && !call.requests.is_empty() && call.in_flight().next().is_none()
+        })
     }
 
     pub(super) fn has_denied_call(&self) -> bool {

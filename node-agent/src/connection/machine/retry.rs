@@ -3,7 +3,7 @@
 use super::{Action, FailureHistory, Link, LinkId, Machine, Phase, StreamHealth, Time};
 use crate::connection::{
     failure::Failure,
-    timing::{CONTRADICTION_TIMEOUT, LINK_TIMEOUT, RETRY_FIRST, RETRY_MAX, STAGGER},
+    timing::{CONTRADICTION_TIMEOUT, LINK_TIMEOUT, RETRY_FIRST, RETRY_MAX, STAGGER, jittered},
 };
 
 /// A step that costs a handshake and rarely helps is repeated only once in this many failures.
@@ -79,15 +79,23 @@ impl<A: Clone + Eq> Machine<A> {
             Failure::Superseded if needs_stream && count <= 2 => {
                 return self.search_at = self.after(RETRY_MAX);
             }
-            // A proxy without a backend closes the connection too, but at once.
             Failure::Dropped if link.has_queued(self.now) => {
+                // A load balancer also does this during an outage, whose end must not go unnoticed.
+                let pause_max = if self.servers[index].may_be_balancer {
+                    jittered(RETRY_MAX, jitter_seed)
+                } else {
+                    Time::MAX
+                };
                 self.budget
-                    .record_shedding(self.now, Time::ZERO, jitter_seed);
+                    .record_shedding(self.now, Time::ZERO..=pause_max, jitter_seed);
             }
             // The retry on this link goes first, because it needs no handshake.
             Failure::Overloaded(hint) if needs_stream => {
-                self.budget
-                    .record_shedding(self.now, RETRY_MAX.min(hint + STAGGER), jitter_seed);
+                self.budget.record_shedding(
+                    self.now,
+                    RETRY_MAX.min(hint + STAGGER)..=Time::MAX,
+                    jitter_seed,
+                );
             }
             // A fresh stream delivers a true denial itself.
             Failure::Denied(denial) if self.denial.is_none() && !self.has_fresh_stream() => {
@@ -124,11 +132,16 @@ impl<A: Clone + Eq> Machine<A> {
     /// Returns the number of consecutive failures.
     fn back_off(&mut self, index: usize, link: Link, failure: Failure) -> u32 {
         let jitter_seed = self.jitter_seed();
-        let history = &mut self.servers[index].failures;
+        let is_one_server = !self.servers[index].may_be_balancer;
         let earliest = match failure {
             Failure::Overloaded(delay) => self.now + delay,
+            // The server's queue may be full, and even refusals are costly if a whole fleet retries at once.
+            Failure::Dropped if is_one_server && link.is_being_established() => {
+                self.after(RETRY_MAX)
+            }
             _ => self.now,
         };
+        let history = &mut self.servers[index].failures;
         // Time spent waiting for the server counts towards the delay.
         history.retry_at = earliest.max(link.progress_at + history.backoff.next_delay(jitter_seed));
         history.last = Some(failure);
@@ -160,7 +173,7 @@ impl<A: Clone + Eq> Machine<A> {
         let voters = || others().filter(|server| !server.is_alternate);
         let denials =
             voters().filter(|server| matches!(server.failures.last, Some(Failure::Denied(_))));
-        if denials.count() > voters().count() / 2
+        if denials.count() > (voters().count() / 2).max(1)
             || others().all(|server| server.failures.last.is_some())
             || self.has_passed(deadline)
         {

@@ -80,6 +80,7 @@ impl<A: Clone + Eq> Machine<A> {
                 !(server.may_be_balancer && self.may_be_firewalled()),
                 self.has_stream_at(&server.address) && !self.has_fresh_stream(),
                 !self.is_preferred(server),
+                server.is_alternate,
                 self.distance(server),
             )
         })?;
@@ -104,7 +105,7 @@ impl<A: Clone + Eq> Machine<A> {
         if self.denial.is_some() || self.has_denied_call() {
             return Time::ZERO;
         }
-        let affordable_at = if self.is_settled() {
+        let affordable_at = if self.is_settled() && !self.has_failed_call() {
             self.budget.optional_at()
         } else {
             self.budget.essential_at()

@@ -7,6 +7,7 @@ use super::{
     fleet::{Fleet, Mode},
     most_attempts,
 };
+use crate::cache::state::AgentDenial;
 use crate::connection::{
     failure::Failure,
     machine::{
@@ -114,16 +115,16 @@ fn hung_calls_share_one_budget_and_leave_enough_for_a_failover() {
     for id in 0..100 {
         step(machine, 0, call(id, Urgency::Normal));
     }
-    assert_eq!(step(machine, 9, Event::Timer), []);
-    assert_eq!(step(machine, 10, Event::Timer), [dial(1)]);
-    step(machine, 10, Event::Accepted(NEXT));
-    assert_eq!(step(machine, 10, Event::Connected(NEXT)).len(), 4);
-    assert_eq!(step(machine, 12, Event::Timer).len(), 1);
+    assert_eq!(step(machine, 5, Event::Timer), []);
+    assert_eq!(step(machine, 6, Event::Timer), [dial(1)]);
+    step(machine, 6, Event::Accepted(NEXT));
+    assert_eq!(step(machine, 6, Event::Connected(NEXT)).len(), 4);
+    assert_eq!(step(machine, 8, Event::Timer).len(), 1);
     assert_eq!(
-        step(machine, 12, Event::Failed(NEXT, Failure::Dropped)),
+        step(machine, 8, Event::Failed(NEXT, Failure::Dropped)),
         [Action::Close(NEXT)]
     );
-    let actions = step(machine, 12, Event::Stream(STREAM, StreamHealth::Silent));
+    let actions = step(machine, 8, Event::Stream(STREAM, StreamHealth::Silent));
     assert!(matches!(actions[..], [Action::Connect { address: 2, .. }]));
 }
 
@@ -196,4 +197,64 @@ fn a_hung_server_delays_no_ban_beyond_five_seconds_at_any_distance() {
             "{round_trip} ms: {took}"
         );
     }
+}
+
+#[test]
+fn callers_with_a_short_timeout_leave_a_server_that_hangs_their_calls() {
+    let machine = &mut connected();
+    step(machine, 0, call(1, Urgency::Normal));
+    step(machine, 5, Event::CallEnded(CallId(1), None));
+    step(machine, 20, call(2, Urgency::Normal));
+    assert_eq!(step(machine, 24, Event::Timer), [dial(1)]);
+}
+
+#[test]
+fn only_an_awaited_call_fails_over_at_once_while_the_servers_are_busy() {
+    for (urgency, expected) in [
+        (Urgency::Normal, vec![dial(1)]),
+        (Urgency::Background, vec![]),
+    ] {
+        let machine = &mut connected();
+        machine.budget.record_slowness(Time::ZERO);
+        step(machine, 1, call(1, urgency));
+        let failed = Event::RequestFailed(CallId(1), STREAM, Failure::Unavailable);
+        assert_eq!(step(machine, 1, failed), expected);
+    }
+}
+
+#[test]
+fn a_call_is_not_repeated_at_the_only_server_if_that_is_stale() {
+    let machine = &mut connected();
+    machine.servers.truncate(1);
+    step(machine, 1, call(1, Urgency::Normal));
+    step(machine, 2, Event::Stream(STREAM, StreamHealth::Stale));
+    let failed = Event::RequestFailed(CallId(1), STREAM, Failure::Unavailable);
+    assert_eq!(step(machine, 3, failed), [Action::GiveUp(CallId(1))]);
+}
+
+#[test]
+fn the_other_addresses_of_a_name_can_contradict_a_denial() {
+    let machine = &mut connected();
+    machine.servers[1..]
+        .iter_mut()
+        .for_each(|one| one.is_alternate = true);
+    let actions = step(
+        machine,
+        1,
+        Event::Failed(STREAM, Failure::Denied(AgentDenial::Banned)),
+    );
+    assert!(matches!(
+        actions[..],
+        [Action::Connect { .. }, Action::Connect { .. }]
+    ));
+}
+
+#[test]
+fn a_load_balancer_that_closes_connections_late_does_not_hide_the_end_of_an_outage() {
+    let mut fleet = connect(Fleet::new(3, true, 18), 30);
+    fleet.set_all(Mode::ShedsHandshakes);
+    fleet.run(60_000);
+    fleet.set_all(Mode::Healthy);
+    let took = fleet.time_until(Fleet::is_served);
+    assert!(took <= RECOVERY_MAX, "{took}");
 }

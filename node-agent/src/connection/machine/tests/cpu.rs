@@ -34,6 +34,8 @@ pub mod cost {
 
 /// Unused quota lapses after this time.
 const QUOTA_PERIOD: Ms = 100;
+/// Background work starts only while the server uses less than this share of its quota.
+const BACKGROUND_PERCENT: usize = 85;
 /// The CPU time of one unit of admitted work.
 const UNIT: Cost = 400;
 /// Authenticated work that starts for each unit of the newcomers' work.
@@ -100,6 +102,8 @@ pub struct Cpu {
     pub runnable_max: usize,
     credit: Cost,
     credited_at: Ms,
+    /// Recent CPU time beyond [`BACKGROUND_PERCENT`].
+    debt: Cost,
     /// Each piece of work, and whether it was admitted from a lane.
     runnable: VecDeque<(Work, bool)>,
     admitted: Cost,
@@ -178,6 +182,10 @@ impl Cpu {
         }
         let next = self.runnable.front().map_or(0, |(work, _)| work.cost);
         let elapsed = now - std::mem::replace(&mut self.credited_at, now);
+        self.debt = self
+            .debt
+            .min(self.quota * 1_000)
+            .saturating_sub(self.quota * elapsed * BACKGROUND_PERCENT / 100);
         self.credit = (self.credit + self.quota * elapsed).min(self.quota * QUOTA_PERIOD + next);
         if self.waiting > 0 && now.is_multiple_of(50) {
             for lane in 0..self.lanes.len() {
@@ -210,6 +218,7 @@ impl Cpu {
         self.credit = self.credit.checked_sub(self.runnable.front()?.0.cost)?;
         let (work, is_admitted) = self.runnable.pop_front()?;
         self.admitted -= if is_admitted { work.cost } else { 0 };
+        self.debt += work.cost;
         self.spent += work.cost;
         self.spent_beyond_routine += if work.is_routine { 0 } else { work.cost };
         Some(work.job)
@@ -233,8 +242,9 @@ impl Cpu {
             (Some(_), Some(lane)) if self.newcomer_credit > 0 => (lane, -AUTHENTICATED_SHARE),
             (Some(lane), Some(_)) => (lane, 1),
             (Some(lane), None) | (None, Some(lane)) => (lane, 0),
-            // Background work needs unused quota.
-            (None, None) if self.runnable.is_empty() => (first(BACKGROUND)?, 0),
+            (None, None) if self.runnable.is_empty() && self.debt <= self.quota * 50 => {
+                (first(BACKGROUND)?, 0)
+            }
             (None, None) => return None,
         };
         let work = self.pop(lane);
