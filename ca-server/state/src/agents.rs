@@ -51,8 +51,8 @@ use crate::audit::changes::{Fields, diff};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::event::Event;
 use crate::core::format::{
-    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_KEPT_ACKNOWLEDGEMENTS, FORMAT_MACHINE_BANS,
-    FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3,
+    FORMAT_ATTESTATION_HANDOVER, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS,
+    FORMAT_KEPT_ACKNOWLEDGEMENTS, FORMAT_MACHINE_BANS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3,
 };
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
@@ -378,7 +378,8 @@ impl State {
             .map(|node| node.record.clone())
             .unwrap_or_default();
         let replacement = key_replacement_leaf(context, &old, body);
-        let record = AttestedNode {
+        let kept_serial = self.serial_kept_after_attestation(&old, body);
+        let mut record = AttestedNode {
             agent_id: body.agent_id.clone(),
             attestation_type: body.attestation_type.clone(),
             selectors: selectors_to_state(&selectors),
@@ -394,6 +395,13 @@ impl State {
             node_replaced: false,
             ..old
         };
+        if let Some(serial) = kept_serial {
+            record.current_serial = serial;
+            record
+                .key_spki_sha256
+                .clone_from(&body.presented_key_sha256);
+            record.pending_key_spki_sha256 = key.to_vec();
+        }
         self.log_agent_change(&agent, Some(&selectors));
         self.nodes.put(
             agent.clone(),
@@ -420,6 +428,32 @@ impl State {
             node: Some(record),
             ..CommandResult::default()
         })
+    }
+
+    /// Returns the SVID that stays valid until the agent uses its next one, as in a renewal. An attestation by anyone
+    /// but its holder invalidates it at once.
+    fn serial_kept_after_attestation(
+        &self,
+        old: &AttestedNode,
+        body: &AttestNode,
+    ) -> Option<Vec<u8>> {
+        if self.format_version() < FORMAT_ATTESTATION_HANDOVER || !body.can_reattest {
+            return None;
+        }
+        let pending_key = &old.pending_key_spki_sha256;
+        // An agent repeats a request with the same key, so another one suggests a copy that renews without evidence.
+        let is_contested = !pending_key.is_empty() && *pending_key != body.csr_spki_sha256;
+        let serial = if body.presented_key_sha256 == old.key_spki_sha256 {
+            if is_contested {
+                return None;
+            }
+            &old.current_serial
+        } else if body.presented_key_sha256 == *pending_key {
+            &old.pending_serial
+        } else {
+            return None;
+        };
+        (!serial.is_empty()).then(|| serial.clone())
     }
 
     /// An attesting agent may have lost everything that it served, unless it still has the key that it stores with its bundle.

@@ -27,7 +27,7 @@ pub use self::commands::intent_format;
 use crate::State;
 use crate::authorities::{Authorities, millis};
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
-use crate::core::format::{FORMAT_PARENT_EXPIRY, FORMAT_RELEASE_0_3};
+use crate::core::format::{FORMAT_ATTESTATION_HANDOVER, FORMAT_PARENT_EXPIRY, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::core::snapshot::SnapshotError;
 use crate::exchange::delegations::DELEGATED_TOKEN_TTL_MAX;
@@ -317,12 +317,15 @@ impl State {
             ))
         };
         let handover = if presented.is_empty() {
-            // This case occurs immediately after an attestation or a resume, which clears the serials and records the
-            // keys allowed for the new SVID.
-            if !record.current_serial.is_empty() || !record.pending_serial.is_empty() {
+            // This case occurs immediately after an attestation or a resume, which records the keys allowed for the new
+            // SVID. It clears the serials, except that of an SVID which the attesting agent presented.
+            let is_handover = self.format_version() >= FORMAT_ATTESTATION_HANDOVER
+                && intent.spki_sha256 == record.pending_key_spki_sha256;
+            let has_svid = !record.current_serial.is_empty();
+            if has_svid && !is_handover || !record.pending_serial.is_empty() {
                 return refuse("renewal requires the current SVID");
             }
-            if intent.spki_sha256 == record.key_spki_sha256 {
+            if intent.spki_sha256 == record.key_spki_sha256 && !has_svid {
                 AgentSvidChange::First(agent)
             } else if intent.spki_sha256 == record.pending_key_spki_sha256 {
                 AgentSvidChange::Next {

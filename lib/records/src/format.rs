@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, Server};
 pub const FORMAT_FIRST: u32 = 1;
 
 /// The newest format that this build supports. `docs/upgrading.md` describes what each format adds.
-pub const FORMAT_NEWEST: u32 = 9;
+pub const FORMAT_NEWEST: u32 = 10;
 
 /// First format in which an expired parent or alias no longer authorizes anything.
 pub const FORMAT_PARENT_EXPIRY: u32 = 2;
@@ -110,6 +110,11 @@ pub const FORMAT_SERVER_TOKEN_EVENTS: u32 = 9;
 /// First format in which a replaced trust-domain key signs its own revocation, and in which a compromise voids join
 /// tokens, sessions and requests.
 pub const FORMAT_KEY_REVOCATIONS: u32 = 9;
+
+/// First format in which an agent that re-attests keeps its SVID until it uses the next one.
+pub const FORMAT_ATTESTATION_HANDOVER: u32 = 10;
+/// First format that records the progress of renewals after a taint, so that a rotation can wait for busy servers.
+pub const FORMAT_RENEWAL_PROGRESS: u32 = 10;
 
 /// Returns the earliest format that supports all the fields set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {

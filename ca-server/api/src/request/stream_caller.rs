@@ -121,7 +121,7 @@ impl StreamCaller {
         identity.is_some_and(ConnectionIdentity::is_post_quantum)
     }
 
-    /// Every re-attestation supersedes the SVID of the agent's push stream. The agent only opens another stream, and a
+    /// A renewal supersedes the SVID of the agent's push stream. The agent only opens another stream, and a
     /// refusal of that one is confirmed.
     fn needs_confirmation(&self, denied: &AccessDenied) -> bool {
         match denied {

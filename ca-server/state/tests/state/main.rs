@@ -49,6 +49,7 @@ mod pods;
 mod policies;
 mod post_quantum;
 mod privilege;
+mod reattestation;
 mod replacement;
 mod retries;
 mod rights;
