@@ -125,6 +125,11 @@ fn a_cluster_of_release_0_5_is_upgraded_under_load_and_goes_back_one_step() {
     upgrade_under_load(&release::RELEASE_0_5);
 }
 
+#[test]
+fn a_cluster_of_release_0_6_is_upgraded_under_load_and_goes_back_one_step() {
+    upgrade_under_load(&release::RELEASE_0_6);
+}
+
 /// Appends enough audit events to fill a block, and enough log entries for a checkpoint.
 fn fill_a_block(cluster: &mut DaemonCluster, round: u32) {
     let (domain, parent) = (

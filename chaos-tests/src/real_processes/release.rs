@@ -14,6 +14,7 @@ pub static RELEASE_0_2: Release = Release::new("59d47e4", 4);
 pub static RELEASE_0_3: Release = Release::new("fa99f90", 5);
 pub static RELEASE_0_4: Release = Release::new("8236f01", 7);
 pub static RELEASE_0_5: Release = Release::new("bd58217", 8);
+pub static RELEASE_0_6: Release = Release::new("6fb274f", 9);
 
 #[derive(Debug)]
 pub struct Release {

@@ -194,3 +194,8 @@ fn data_of_release_0_4_opens_without_loss() {
 fn data_of_release_0_5_opens_without_loss() {
     check_samples_open(8);
 }
+
+#[test]
+fn data_of_release_0_6_opens_without_loss() {
+    check_samples_open(9);
+}

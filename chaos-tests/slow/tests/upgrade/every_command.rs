@@ -193,6 +193,13 @@ fn send_every_command_and_roll_back(old: &Path) -> BTreeSet<String> {
 }
 
 #[test]
+fn every_command_is_sent_beside_release_0_6_and_then_rolled_back() {
+    let kept_out = send_every_command_and_roll_back(release::RELEASE_0_6.binary());
+    let backlog = "acknowledge_bundle.acknowledgements.awaits_capacity";
+    assert!(kept_out.contains(backlog), "{kept_out:?}");
+}
+
+#[test]
 fn every_command_is_sent_beside_release_0_5_and_then_rolled_back() {
     let kept_out = send_every_command_and_roll_back(release::RELEASE_0_5.binary());
     for path in ["record_audit_archive", "release_audit_events"] {

@@ -102,7 +102,11 @@ fn check_copy(leaves: &[Vec<u8>]) {
         &vkey,
     ];
     let new = audit(binary::mintmark_binary(), &verify);
-    for release in [&release::RELEASE_0_4, &release::RELEASE_0_5] {
+    for release in [
+        &release::RELEASE_0_4,
+        &release::RELEASE_0_5,
+        &release::RELEASE_0_6,
+    ] {
         let old = audit(release.binary(), &verify);
         assert_eq!([old.len(), new.len()], [leaves.len(); 2]);
         old.iter()
@@ -212,6 +216,11 @@ fn release_0_4_verifies_and_lists_the_log_of_an_upgraded_cluster() {
 #[test]
 fn release_0_5_verifies_and_lists_the_log_of_an_upgraded_cluster() {
     read_upgraded_log_with(release::RELEASE_0_5.binary());
+}
+
+#[test]
+fn release_0_6_verifies_and_lists_the_log_of_an_upgraded_cluster() {
+    read_upgraded_log_with(release::RELEASE_0_6.binary());
 }
 
 fn read_upgraded_log_with(old: &Path) {

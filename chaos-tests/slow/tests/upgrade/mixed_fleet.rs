@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::cluster::DaemonCluster;
-use chaos_tests::real_processes::release::{RELEASE_0_4, RELEASE_0_5};
+use chaos_tests::real_processes::release::{RELEASE_0_4, RELEASE_0_5, RELEASE_0_6};
 use chaos_tests::real_processes::spire::{SpireAgent, SpireAgentTarget};
 use chaos_tests::real_processes::wait::wait_until;
 
@@ -53,6 +53,11 @@ fn servers_and_agents_of_release_0_4_and_this_one_rotate_together() {
 #[test]
 fn servers_and_agents_of_release_0_5_and_this_one_rotate_together() {
     rotate_with_old_and_new_servers(RELEASE_0_5.binary());
+}
+
+#[test]
+fn servers_and_agents_of_release_0_6_and_this_one_rotate_together() {
+    rotate_with_old_and_new_servers(RELEASE_0_6.binary());
 }
 
 fn rotate_with_old_and_new_servers(old: &Path) {
