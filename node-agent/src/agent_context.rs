@@ -12,6 +12,7 @@ use crate::{
     local_api::LocalApiState,
     log_check::AuditLogCheckQueue,
     metrics::Metrics,
+    remote_issuer::BackgroundSlot,
     server_tls::OwnSvid,
     storage_health::StorageHealth,
 };
@@ -32,6 +33,7 @@ pub struct AgentContext {
     pub servers: ServerClient,
     /// Whether an update stream is open.
     pub connected: watch::Sender<bool>,
+    pub background_slot: BackgroundSlot,
     pub metrics: Arc<Metrics>,
     pub started_at: Timestamp,
     /// Issued SVIDs, a sample of which is checked against the audit log.

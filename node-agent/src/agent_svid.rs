@@ -9,13 +9,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mintmark_identity::{
-    clock::Timestamp, entropy::draw_u64, tls::SvidSource as _, trust_domain::TrustDomain,
-};
+use mintmark_identity::{clock::Timestamp, entropy::draw_u64, trust_domain::TrustDomain};
 use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::renewal_timer::sleep_until_renewal;
 use mintmark_runtime::{Host, error_text};
-use tokio::time::Instant;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -36,7 +34,7 @@ use crate::{
     log_check::AuditLogCheckQueue,
     metrics::Metrics,
     pinning::{PinnedTrustDomainKey, statement_status},
-    remote_issuer::renewal_urgency,
+    remote_issuer::BackgroundSlot,
     server_tls::OwnSvid,
     trust::ServerTrust,
     verify,
@@ -45,6 +43,7 @@ use crate::{
 mod attempts;
 mod attesting;
 mod denial;
+mod pacing;
 pub mod post_quantum;
 pub mod refusal;
 mod renewing;
@@ -52,11 +51,9 @@ mod resume;
 pub mod store;
 pub mod superseded;
 
-/// How often an agent without an SVID lets one server shed its request before it tries the others.
-const SHED_ATTEMPTS_MAX: u32 = 3;
-/// How long the renewal of a tainted SVID waits for those of the workloads.
-const WORKLOAD_WAIT_MIN: Duration = Duration::from_secs(2);
-const WORKLOAD_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Puts a tainted SVID of the agent behind those of its workloads. Its renewal replaces the connection, where their
+/// request would lose its place in the server's queue.
+const WORKLOAD_HEAD_START: Duration = Duration::from_millis(250);
 /// Delay before retrying to save an SVID.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -120,8 +117,9 @@ pub struct AgentSvidManager {
     pub superseded_svid_watch: SupersededSvidWatch,
     /// Serial number of the SVID that was renewed with its existing key because a new key could not be saved.
     pub recertified_serial: Option<String>,
-    /// Consecutive attempts that a server has shed.
-    pub shed_attempts: u32,
+    pub background_slot: BackgroundSlot,
+    /// Whether the agent has an update stream.
+    pub connected: watch::Receiver<bool>,
     pub post_quantum: PostQuantumSwitch,
     /// Checks a sample of the agent's SVIDs against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
@@ -194,14 +192,14 @@ async fn lapsed(step: IdentityStep, identity: Option<&StoredIdentity>, now: Time
     tokio::time::sleep(left.max(RETRY_FIRST)).await;
 }
 
-/// Returns a test for changes since `seen` that affect the agent's own SVID: a denial, a taint, or its turn to renew.
+/// Returns a test for changes since `seen` that affect the agent's own SVID: a denial, a taint, or its schedule.
 fn affects_own_svid(seen: &AgentState) -> impl Fn(&AgentState) -> bool + use<> {
     let tainted = Arc::clone(&seen.tainted_authorities);
-    let spreads = Arc::clone(&seen.taint_spreads);
+    let schedules = Arc::clone(&seen.taint_schedules);
     move |state| {
         state.denial.is_some()
             || !Arc::ptr_eq(&state.tainted_authorities, &tainted)
-            || !Arc::ptr_eq(&state.taint_spreads, &spreads)
+            || !Arc::ptr_eq(&state.taint_schedules, &schedules)
     }
 }
 
@@ -219,7 +217,7 @@ impl AgentSvidManager {
         let mut attempts = AttemptHistory::new();
         let mut states = self.cache.watch();
         let mut trust = self.trust.watch_bundle_changes();
-        let (mut kept, mut deferred_version) = (true, None);
+        let mut kept = true;
         loop {
             let now = self.host.clock.now();
             // Retry a failed save: the agent needs the SVID after a restart.
@@ -246,16 +244,8 @@ impl AgentSvidManager {
                     .await?;
                 continue;
             }
-            if self
-                .wait_for_workloads(standing, &mut deferred_version, &stop)
-                .await
-            {
-                continue;
-            }
             let step = self.sooner_if_superseded(next_step(identity.as_ref(), standing, now), now);
             let step = self.follow_post_quantum_mode(step, identity.as_ref(), now);
-            attempts.begin_step(step);
-            let started_at = Instant::now();
             let wait = match step {
                 IdentityStep::Wait(at) => {
                     at.since(now).min(clock_recheck_interval(identity.as_ref()))
@@ -268,19 +258,18 @@ impl AgentSvidManager {
                         identity = Some(fresh);
                         continue;
                     }
-                    // Expiry or revocation is not a failure: resume immediately instead of renewing.
-                    Some(Err(AttemptFailure::SvidInvalid)) => continue,
+                    // This is not a failure, so the next step starts immediately.
+                    Some(Err(AttemptFailure::Interrupted)) => continue,
                     Some(Err(failure)) => {
                         // Keep an earlier refusal after a timeout. It is cleared only by a successful attempt.
                         if let Some(reason) = failure.refusal_reason() {
                             self.server_refusal.set(Some(reason));
                         }
                         let draw = draw_u64(self.host.entropy.as_ref());
-                        // The call has already waited for the servers' retry times.
-                        let pause =
-                            attempts.pause_after(step, failure, started_at.elapsed(), draw)?;
-                        let end = identity.as_ref().map(|own| own.svid.validity().not_after);
-                        cap_retry_delay(pause, end, self.host.clock.now())
+                        let pause = attempts.pause_after(step, failure, draw)?;
+                        identity
+                            .as_ref()
+                            .map_or(pause, |own| self.cap_pause(pause, own))
                     }
                     None => return Ok(()),
                 },
@@ -303,33 +292,13 @@ impl AgentSvidManager {
         }
     }
 
-    /// Lets the workloads' tainted SVIDs be renewed first, because a re-attestation invalidates the connection that
-    /// their requests use. Waits at most once for each version of the agent's SVID, and returns true if it did.
-    async fn wait_for_workloads(
-        &self,
-        status: OwnSvidStatus,
-        deferred_version: &mut Option<u64>,
-        stop: &CancellationToken,
-    ) -> bool {
-        let version = self.last_svid_version;
-        let is_due = matches!(status, OwnSvidStatus::Tainted(at) if at <= self.host.clock.now());
-        if !is_due || deferred_version.replace(version) == Some(version) {
-            return false;
+    /// A pause for a request that could wait must not delay an urgent one.
+    fn cap_pause(&self, pause: Duration, own: &StoredIdentity) -> Duration {
+        let now = self.host.clock.now();
+        match self.urgency_of(own)(&self.cache.current(), now).escalates_at {
+            Some(at) => pause.min(at.since(now)),
+            None => cap_retry_delay(pause, Some(own.svid.validity().not_after), now),
         }
-        let mut states = self.cache.watch();
-        let renewed = async {
-            states
-                .wait_for(|state| state.is_free_of_tainted_svids())
-                .await
-                .is_ok()
-        };
-        let wait = self
-            .cache
-            .current()
-            .time_to_renew_all()
-            .clamp(WORKLOAD_WAIT_MIN, WORKLOAD_WAIT_MAX);
-        let _ = tokio::time::timeout(wait, stop.run_until_cancelled(renewed)).await;
-        true
     }
 
     /// Schedules an earlier renewal if the servers reject this SVID as superseded.
@@ -367,6 +336,7 @@ impl AgentSvidManager {
             None => OwnSvidStatus::Refused,
             Some(authority) => state
                 .taint_replacement_time(&authority)
+                .map(|at| at.saturating_add(WORKLOAD_HEAD_START))
                 .filter(|_| now < own.renew_at)
                 .map_or(OwnSvidStatus::Good, OwnSvidStatus::Tainted),
         }
@@ -456,19 +426,7 @@ impl AgentSvidManager {
                     .await
                     .map_err(|status| AttemptFailure::from_status(&status))?;
             }
-            let done = match (step, identity) {
-                (IdentityStep::Renew | IdentityStep::Resume, Some(own)) if self.can_reattest() => {
-                    self.reattest_or_renew(step, own).await
-                }
-                (IdentityStep::Renew, Some(own)) => self.renew(own).await,
-                (IdentityStep::Resume, Some(own)) => self.resume(own).await,
-                _ => self.attest(None).await,
-            };
-            self.shed_attempts = match done {
-                Err(AttemptFailure::Overloaded(_)) => self.shed_attempts.saturating_add(1),
-                _ => 0,
-            };
-            match (done, identity) {
+            match (self.request_paced(step, identity).await, identity) {
                 // Only an operator can distinguish the real servers from an impostor.
                 (Err(AttemptFailure::KeyMismatch(_)), Some(own)) => {
                     let (state, agent) = (self.cache.current(), own.svid.spiffe_id());
@@ -483,8 +441,8 @@ impl AgentSvidManager {
             biased;
             // If a response arrives just as the SVID expires, prefer the response.
             done = doing => Some(done),
-            () = lapsed => Some(Err(AttemptFailure::SvidInvalid)),
-            () = revoked => Some(Err(AttemptFailure::SvidInvalid)),
+            () = lapsed => Some(Err(AttemptFailure::Interrupted)),
+            () = revoked => Some(Err(AttemptFailure::Interrupted)),
             () = stop.cancelled() => None,
         }
     }
@@ -516,16 +474,14 @@ impl AgentSvidManager {
     }
 
     /// Makes a call that obtains the agent's SVID. It returns a denial only if no server contradicts it.
-    async fn call<T, F>(&self, request: impl Fn(Connection) -> F) -> Result<T, Status>
+    async fn call<T, F>(
+        &self,
+        urgency: Urgency,
+        request: impl Fn(Connection) -> F,
+    ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (own, now) = (self.own_svid.svid(), self.host.clock.now());
-        let urgency = match own {
-            Some(own) => renewal_urgency(own.validity(), false, now),
-            None if self.shed_attempts >= SHED_ATTEMPTS_MAX => Urgency::Expiring,
-            None => Urgency::Normal,
-        };
         let calling = self
             .servers
             .call_as(CallKind::OwnSvid, urgency, |connection| {
@@ -556,7 +512,7 @@ impl AgentSvidManager {
             &self.pinned_trust_domain_key,
             self.cache.current().bundle_epoch_and_sequence(),
         );
-        let updating = self.call(|connection| async move {
+        let updating = self.call(Urgency::Normal, |connection| async move {
             let updating = pinned.update_bundle(connection.channel, &self.trust, seen);
             updating.await.map_err(statement_status)
         });

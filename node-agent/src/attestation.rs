@@ -16,11 +16,12 @@ use mintmark_proto::spire::{
     },
     types::AttestationData,
 };
+use mintmark_proto::urgency::Urgency;
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, transport::Channel};
 
-use crate::{code, csr::KeyWithCsr, grpc_status::status_with_code};
+use crate::{code, csr::KeyWithCsr, grpc_status::status_with_code, remote_issuer::with_urgency};
 
 pub mod aws_iam;
 pub mod aws_iid;
@@ -119,6 +120,7 @@ pub async fn attest(
     payload: &SecretBytes,
     channel: Channel,
     key: &KeyWithCsr,
+    urgency: Urgency,
 ) -> Result<Vec<Vec<u8>>, Status> {
     let first = Step::Params(attest_agent_request::Params {
         data: Some(AttestationData {
@@ -133,7 +135,8 @@ pub async fn attest(
     let (requests, sent) = mpsc::channel(1);
     say(&requests, first)?;
     let mut client = AgentClient::new(channel);
-    let answers = client.attest_agent(ReceiverStream::new(sent)).await?;
+    let request = with_urgency(tonic::Request::new(ReceiverStream::new(sent)), urgency);
+    let answers = client.attest_agent(request).await?;
     let mut answers = answers.into_inner();
     let key_sha256 = spki_sha256(&key.spki);
     loop {

@@ -29,6 +29,7 @@ mod index;
 pub mod jwt_svids;
 pub mod record;
 pub mod renewal_schedule;
+pub mod renewal_urgency;
 pub mod rotation_plan;
 pub mod state;
 pub mod subscriptions;

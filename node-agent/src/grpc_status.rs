@@ -9,6 +9,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::any::{error_info, to_any};
 use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
 use mintmark_proto::header::ERROR_DOMAIN;
+use mintmark_proto::urgency::BACKGROUND_WAIT_MAX;
 use prost::{Message, Name};
 use tonic::{Code, Status};
 
@@ -93,12 +94,23 @@ pub fn mintmark_error_code(status: &Status) -> Option<code::Code> {
 /// How long the server asks the caller to wait before a retry (`google.rpc.RetryInfo`), at most 30 s.
 #[must_use]
 pub fn retry_after(status: &Status) -> Option<Duration> {
+    Some(uncapped_hint(status)?.min(RETRY_HINT_MAX))
+}
+
+/// Like [`overload_delay`], for a caller that stops waiting when its request becomes urgent.
+#[must_use]
+pub fn background_overload_delay(status: &Status) -> Option<Duration> {
+    overload_delay(status)?;
+    Some(uncapped_hint(status)?.min(BACKGROUND_WAIT_MAX))
+}
+
+fn uncapped_hint(status: &Status) -> Option<Duration> {
     let details = RpcStatus::decode(status.details()).ok()?.details;
     let info = details
         .iter()
         .find(|any| any.type_url == RetryInfo::type_url())?;
     let delay = RetryInfo::decode(info.value.as_slice()).ok()?.retry_delay?;
-    Some(Duration::try_from(delay).ok()?.min(RETRY_HINT_MAX))
+    Duration::try_from(delay).ok()
 }
 
 /// Returns the retry hint for a request that was shed by an overloaded server. Unlike rate limit hints, it includes
@@ -299,6 +311,10 @@ pub(crate) mod tests {
         assert_eq!(overload_delay(&overloaded(delay)), Some(delay));
         let for_a_day = overloaded(Duration::from_secs(86_400));
         assert_eq!(retry_after(&for_a_day), Some(RETRY_HINT_MAX));
+        assert_eq!(
+            background_overload_delay(&for_a_day),
+            Some(BACKGROUND_WAIT_MAX)
+        );
         let rate_limited = with_hint("MM-1107", delay);
         assert_eq!(retry_after(&rate_limited), Some(delay));
         assert_eq!(overload_delay(&rate_limited), None);

@@ -17,14 +17,15 @@ use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_runtime::{Host, request_id::RequestId};
 use tonic::{Code, Status, metadata::MetadataValue};
 
-pub use self::overload::{RetryHints, renewal_urgency};
+pub use self::{background::BackgroundSlot, overload::RetryHints};
 use crate::{
-    cache::{AgentCache, entries::CachedEntry},
+    cache::{AgentCache, entries::CachedEntry, renewal_urgency::RenewalUrgency, state::AgentState},
     connection::{ServerClient, agent_client, machine::CallKind},
     issuer::{IssueError, IssuedChain, IssuedToken, SvidIssuer, X509Request},
     log_check::AuditLogCheckQueue,
 };
 
+mod background;
 mod overload;
 
 /// Clock skew between server and agent that is tolerated when verifying a token.
@@ -39,6 +40,7 @@ pub struct RemoteIssuer {
     /// Checks a sample of the SVIDs against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
     pub retry_hints: RetryHints,
+    pub background_slot: BackgroundSlot,
 }
 
 #[async_trait]
@@ -47,21 +49,21 @@ impl SvidIssuer for RemoteIssuer {
         &self,
         items: Vec<X509Request>,
     ) -> Result<Vec<Result<IssuedChain, IssueError>>, IssueError> {
-        self.retry_hints.wait(self.urgency(&items)).await;
-        // An SVID may have become urgent during the wait.
-        let urgency = self.urgency(&items);
-        let items = items.into_iter().map(|item| issue_x509_request::Item {
-            entry_id: item.entry_id.to_string(),
-            entry_revision: item.entry_revision,
-            csr: item.csr,
-        });
         let request = IssueX509Request {
-            items: items.collect(),
+            items: items.iter().map(wire_item).collect(),
             agent_csr: Vec::new(),
         };
         let id = RequestId::draw(self.host.entropy.as_ref());
-        let response = self.issue(&request, id, urgency).await;
-        let response = response.map_err(|status| self.failure(&status, id, urgency))?;
+        let urgency = |state: &AgentState, now| batch_urgency(&items, state, now);
+        let parked = self.issue(&request, id, Urgency::Background);
+        let response = match self.background_slot.run(urgency, parked).await {
+            Some(response) => response?,
+            None => {
+                let level = urgency(&self.cache.current(), self.host.clock.now()).level;
+                self.issue(&request, id, level.max(Urgency::Deferrable))
+                    .await?
+            }
+        };
         let answers = response.items.into_iter().map(issued_chain);
         let answers: Vec<_> = answers
             .map(|answer| answer.map_err(|error| error.with_request_id(id)))
@@ -123,30 +125,19 @@ impl RemoteIssuer {
         request: &IssueX509Request,
         id: RequestId,
         urgency: Urgency,
-    ) -> Result<IssueX509Response, Status> {
+    ) -> Result<IssueX509Response, IssueError> {
+        self.retry_hints.wait(urgency).await;
         let response = self
             .servers
             .call_as(CallKind::Authenticated, urgency, |connection| {
                 let mut client = agent_client(connection.channel);
-                let mut request = id.attach_to(request.clone());
-                let urgency = MetadataValue::from_static(urgency.as_str());
-                request.metadata_mut().insert(URGENCY_HEADER, urgency);
+                let request = with_urgency(id.attach_to(request.clone()), urgency);
                 async move { client.issue_x509(request).await }
             });
-        Ok(response.await?.into_inner())
-    }
-
-    /// Returns the highest urgency of any item in the batch.
-    fn urgency(&self, items: &[X509Request]) -> Urgency {
-        let (state, now) = (self.cache.current(), self.host.clock.now());
-        let of_item = |item: &X509Request| {
-            let Some(svid) = state.svids.get(&item.entry_id) else {
-                return Urgency::Normal;
-            };
-            let tainted = state.taint_replacement_time(&svid.authority_id);
-            renewal_urgency(svid.validity, tainted.is_some(), now)
-        };
-        items.iter().map(of_item).max().unwrap_or_default()
+        response
+            .await
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.failure(&status, id, urgency))
     }
 
     fn failure(&self, status: &Status, id: RequestId, urgency: Urgency) -> IssueError {
@@ -186,6 +177,30 @@ impl RemoteIssuer {
             issued_at,
             expires_at: verified.expires_at,
         })
+    }
+}
+
+/// Tells the server how urgent a request is.
+pub fn with_urgency<T>(mut request: tonic::Request<T>, urgency: Urgency) -> tonic::Request<T> {
+    request
+        .metadata_mut()
+        .insert(URGENCY_HEADER, MetadataValue::from_static(urgency.as_str()));
+    request
+}
+
+fn batch_urgency(items: &[X509Request], state: &AgentState, now: Timestamp) -> RenewalUrgency {
+    items
+        .iter()
+        .filter_map(|item| state.entry_urgency(&item.entry_id, now))
+        .reduce(RenewalUrgency::combine)
+        .unwrap_or(RenewalUrgency::AWAITED)
+}
+
+fn wire_item(item: &X509Request) -> issue_x509_request::Item {
+    issue_x509_request::Item {
+        entry_id: item.entry_id.to_string(),
+        entry_revision: item.entry_revision,
+        csr: item.csr.clone(),
     }
 }
 

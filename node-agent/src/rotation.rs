@@ -4,7 +4,8 @@
 //! - Each SVID has its own key, which is disclosed only to its workload and the sealed cache.
 //! - Only SVIDs that a relying party would accept are published.
 //! - A failure leaves the current SVID in place.
-//! - RSA keys are generated in the background, on one thread at a time.
+//! - Renewals that can wait are requested one batch at a time, and delay no other request.
+//! - RSA keys are generated outside the loop, on one thread for those renewals and one for all other requests.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,7 +16,6 @@ use mintmark_identity::{
     entropy::draw_u64,
     entry::{EntryId, KeyType},
     secret::SecretBytes,
-    validity::Validity,
 };
 use mintmark_runtime::renewal_timer::sleep_until_renewal;
 use mintmark_runtime::{Host, task::periodic::LoopWaker};
@@ -29,8 +29,8 @@ use crate::{
         jwt_svids::JwtSvidCache,
         renewal_schedule::shared_renewal_time,
         rotation_plan::{
-            FailedIssuance, RETRY_WAIT_FIRST, RotationAction, RotationPlan, RotationPlanInputs,
-            RotationPlanner, retry_at,
+            FailedIssuance, RETRY_WAIT_FIRST, RenewReason, RotationAction, RotationPlan,
+            RotationPlanInputs, RotationPlanner, retry_at,
         },
         state::{AgentDenial, AgentState, CachedSvid, CertificateInputs},
     },
@@ -43,13 +43,10 @@ use crate::{
 
 /// Maximum requests per batch, as set by the protocol.
 pub const BATCH_MAX: usize = 500;
-/// Minimum batch size when a server is overloaded.
-const BATCH_MIN: usize = 10;
-/// Maximum batches in flight.
+/// Maximum renewals in the background batch, which takes a server's memory while it is parked.
+const BACKGROUND_BATCH_MAX: usize = 64;
+/// Maximum batches in flight, apart from the background batch.
 const BATCHES_MAX: usize = 4;
-/// Additional batches for missing and expiring SVIDs, which must not wait behind routine renewals that
-/// an overloaded server has deferred.
-const URGENT_BATCHES_MAX: usize = 2;
 /// The longest time between two plans.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -101,7 +98,8 @@ impl SvidRotation {
         let mut planner = RotationPlanner::new(self.cache_limit);
         let mut batches = FuturesUnordered::new();
         let mut rsa_keys = FuturesUnordered::new();
-        let mut batch_size = BATCH_MAX;
+        let mut background_keys = FuturesUnordered::new();
+        let mut background_batch = FuturesUnordered::new();
         let mut own_bundle: Option<Arc<Bundle>> = None;
         let mut last_purge = None;
         loop {
@@ -111,33 +109,35 @@ impl SvidRotation {
             drop(state);
             // The remaining entries are scheduled as soon as a batch completes.
             let room = BATCHES_MAX.saturating_sub(batches.len());
-            let reserve = (BATCHES_MAX + URGENT_BATCHES_MAX).saturating_sub(batches.len() + room);
-            let plan = self.plan(&mut planner, batch_size.saturating_mul(room + reserve));
+            let is_background_idle = background_keys.is_empty() && background_batch.is_empty();
+            let plan = self.plan(&mut planner, room, is_background_idle);
             self.apply_local_steps(&plan);
             self.purge_tokens(&mut last_purge);
             self.count(&self.cache.current());
-            let due = self.admit(due(&plan), batch_size.saturating_mul(room));
-            let (rsa, others) = self.partition_rsa(&due);
+            let DueEntries {
+                rsa,
+                others,
+                background,
+            } = DueEntries::of(&plan, &self.cache.current(), room);
+            if !background.is_empty() {
+                background_keys.push(self.generate_keys(background));
+            }
             if rsa_keys.is_empty() && !rsa.is_empty() {
                 rsa_keys.push(self.generate_keys(rsa));
             }
-            for entries in others.chunks(batch_size) {
+            for entries in others.chunks(BATCH_MAX) {
                 let keys = self.generate_keys(entries.to_vec()).await;
-                batches.extend(self.request(keys));
+                batches.extend(self.request(keys, &mut planner));
             }
             let sleep = self.sleep(plan.wake_at);
             drop(plan);
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
                 () = self.cache.wait_for_request_changes() => {}
-                Some(batch) = batches.next() => {
-                    planner.reconsider(batch.asked.iter().map(|one| one.entry.entry.id.clone()));
-                    batch_size = self.take(batch, batch_size).await;
-                }
-                Some(keys) = rsa_keys.next() => {
-                    planner.reconsider(keys.iter().map(|(held, _)| held.entry.id.clone()));
-                    batches.extend(self.request(keys));
-                }
+                Some(batch) = batches.next() => self.take(batch, &mut planner).await,
+                Some(batch) = background_batch.next() => self.take(batch, &mut planner).await,
+                Some(keys) = rsa_keys.next() => batches.extend(self.request(keys, &mut planner)),
+                Some(keys) = background_keys.next() => background_batch.extend(self.request(keys, &mut planner)),
                 () = self.loop_waker.wait() => self.clear_transient_failures(&mut planner),
                 () = sleep => {}
                 () = stop.cancelled() => return,
@@ -145,20 +145,12 @@ impl SvidRotation {
         }
     }
 
-    /// Keeps the first `room` requests, plus any remaining requests that are urgent.
-    fn admit(&self, mut due: Vec<EntryId>, room: usize) -> Vec<EntryId> {
-        let (state, now) = (self.cache.current(), self.host.clock.now());
-        let is_expiring = |validity: Validity| validity.remaining(now) <= validity.lifetime() / 4;
-        let is_urgent = |id: &EntryId| {
-            let svid = state.svids.get(id);
-            svid.is_none_or(|svid| is_expiring(svid.validity))
-        };
-        let rest = due.split_off(room.min(due.len()));
-        due.extend(rest.into_iter().filter(is_urgent));
-        due
-    }
-
-    fn plan(&self, planner: &mut RotationPlanner, requests_max: usize) -> RotationPlan {
+    fn plan(
+        &self,
+        planner: &mut RotationPlanner,
+        batches: usize,
+        is_background_idle: bool,
+    ) -> RotationPlan {
         for (id, has_stream) in self.cache.take_request_changes() {
             self.cache.with_progress(|progress| {
                 if let Some(attempt) = progress.attempts.get_mut(&id).filter(|_| has_stream) {
@@ -172,7 +164,12 @@ impl SvidRotation {
             planner.plan(&RotationPlanInputs {
                 state: &state,
                 progress,
-                requests_max,
+                requests_max: BATCH_MAX.saturating_mul(batches),
+                background_max: if is_background_idle {
+                    BACKGROUND_BATCH_MAX
+                } else {
+                    0
+                },
                 now,
             })
         });
@@ -313,13 +310,6 @@ impl SvidRotation {
         }
     }
 
-    /// Returns the entries with RSA keys, and all others.
-    fn partition_rsa(&self, ids: &[EntryId]) -> (Vec<CachedEntry>, Vec<CachedEntry>) {
-        let state = self.cache.current();
-        let entries = ids.iter().filter_map(|id| state.entries.get(id).cloned());
-        entries.partition(|held| held.entry.key_type == KeyType::Rsa2048)
-    }
-
     /// Generates a key and a CSR for each entry. Returns none after a failure.
     async fn generate_keys(&self, entries: Vec<CachedEntry>) -> Vec<(CachedEntry, KeyWithCsr)> {
         let made = self.host.disk.run(move || {
@@ -346,22 +336,21 @@ impl SvidRotation {
     fn request(
         &self,
         mut made: Vec<(CachedEntry, KeyWithCsr)>,
+        planner: &mut RotationPlanner,
     ) -> Option<impl Future<Output = BatchResult> + Send + use<>> {
         let state = self.cache.current();
-        // An entry that changed during key generation may already be in flight with another key.
-        made.retain(|(held, _)| {
-            let current = state.entries.get(&held.entry.id);
-            current.is_some_and(|current| current.arrival_number == held.arrival_number)
+        planner.reconsider(made.iter().map(|(held, _)| held.entry.id.clone()));
+        self.cache.with_progress(|progress| {
+            // An entry that changed or became urgent during key generation may already be in flight with another key.
+            made.retain(|(held, _)| {
+                let current = state.entries.get(&held.entry.id);
+                current.is_some_and(|current| current.arrival_number == held.arrival_number)
+                    && progress.in_flight.insert(held.entry.id.clone())
+            });
         });
         if made.is_empty() {
             return None;
         }
-        self.cache.with_progress(|progress| {
-            progress
-                .in_flight
-                // Mark the entries as in flight before the call, or the next plan would request them again.
-                .extend(made.iter().map(|(held, _)| held.entry.id.clone()));
-        });
         let items: Vec<X509Request> = made.iter().map(|(held, key)| item(held, key)).collect();
         let asked: Vec<PendingSvid> = made
             .into_iter()
@@ -384,16 +373,13 @@ impl SvidRotation {
         })
     }
 
-    /// Processes a batch's results and returns the next batch size.
-    async fn take(&self, batch: BatchResult, size: usize) -> usize {
+    /// Processes a batch's results.
+    async fn take(&self, batch: BatchResult, planner: &mut RotationPlanner) {
+        planner.reconsider(batch.asked.iter().map(|one| one.entry.entry.id.clone()));
         let count = batch.asked.len();
         let now = self.host.clock.now();
         let (mut accepted, mut failed) = (Vec::new(), Vec::new());
         let bundles = Arc::clone(&self.cache.current().bundles);
-        let overloaded = matches!(
-            &batch.answer,
-            Err(error) if error.code == tonic::Code::ResourceExhausted
-        );
         match batch.answer {
             // A failure of the whole call is not specific to any entry. For example, the agent's own SVID may have
             // expired. Treat it as transient.
@@ -441,13 +427,6 @@ impl SvidRotation {
         }
         self.publish(accepted, &bundles, now);
         self.note_failures(failed, now);
-        // Smaller batches allow an overloaded server to make some progress. The batch size doubles again after each
-        // success.
-        if overloaded {
-            (size / 2).max(BATCH_MIN)
-        } else {
-            size.saturating_mul(2).min(BATCH_MAX)
-        }
     }
 
     /// Publishes SVIDs that were verified against `bundles`.
@@ -506,8 +485,9 @@ impl SvidRotation {
             return;
         }
         let requested = self.cache.requested_entries();
-        // Shared, so that the frequent retries stay in one request.
-        let batch_jitter_seed = draw_u64(self.host.entropy.as_ref());
+        let state = self.cache.current();
+        // Shared, so that a failed batch is not retried as many small ones.
+        let jitter_seed = draw_u64(self.host.entropy.as_ref());
         let mut problems: BTreeMap<String, usize> = BTreeMap::new();
         self.metrics
             .issue_failures
@@ -529,7 +509,6 @@ impl SvidRotation {
                     .filter(|attempt| attempt.arrival_number == entry.arrival_number)
                     .filter(|attempt| attempt.is_renewal == renewing)
                     .map_or(1, |attempt| attempt.failures.saturating_add(1));
-                let jitter_seed = draw_u64(self.host.entropy.as_ref());
                 let problem = error.to_string();
                 let count = problems.entry(problem.clone()).or_insert(0);
                 *count = count.saturating_add(1);
@@ -542,13 +521,20 @@ impl SvidRotation {
                     is_temporary: passing,
                     arrival_number: entry.arrival_number,
                 };
+                // The backoff of a request that could wait must not delay an urgent one.
+                if let Some(at) = state
+                    .entry_urgency(&id, now)
+                    .and_then(|one| one.escalates_at)
+                {
+                    attempt.retry_at = attempt.retry_at.min(at);
+                }
                 // An overloaded server needs the backoff, and each SVID that fails verification is an audit event.
                 let is_costly = matches!(
                     error.code,
                     tonic::Code::ResourceExhausted | tonic::Code::DataLoss
                 );
                 if requested.contains(&id) && !is_costly {
-                    shorten_backoff(&mut attempt, batch_jitter_seed);
+                    shorten_backoff(&mut attempt, jitter_seed);
                 }
                 progress.attempts.insert(id, attempt);
             }
@@ -604,16 +590,38 @@ fn shorten_backoff(attempt: &mut FailedIssuance, jitter_seed: u64) {
     }
 }
 
-fn due(plan: &RotationPlan) -> Vec<EntryId> {
-    plan.actions
-        .iter()
-        .filter_map(|action| match action {
-            RotationAction::Issue { entry } | RotationAction::Renew { entry, .. } => {
-                Some(entry.clone())
+/// The entries that a plan requests SVIDs for.
+#[derive(Default)]
+struct DueEntries {
+    background: Vec<CachedEntry>,
+    rsa: Vec<CachedEntry>,
+    others: Vec<CachedEntry>,
+}
+
+impl DueEntries {
+    fn of(plan: &RotationPlan, state: &AgentState, room: usize) -> Self {
+        let mut due = Self::default();
+        for action in &plan.actions {
+            match action {
+                // Busy servers defer these, so they must leave room for missing SVIDs.
+                RotationAction::Renew {
+                    why: RenewReason::EntryChanged,
+                    ..
+                } if room <= BATCHES_MAX / 2 => {}
+                RotationAction::RenewInBackground { entry, .. } => {
+                    due.background.extend(state.entries.get(entry).cloned());
+                }
+                RotationAction::Issue { entry } | RotationAction::Renew { entry, .. } => {
+                    match state.entries.get(entry).cloned() {
+                        Some(held) if held.entry.key_type == KeyType::Rsa2048 => due.rsa.push(held),
+                        held => due.others.extend(held),
+                    }
+                }
+                RotationAction::Drop { .. } | RotationAction::NotifyStreams => {}
             }
-            RotationAction::Drop { .. } | RotationAction::NotifyStreams => None,
-        })
-        .collect()
+        }
+        due
+    }
 }
 
 fn item(entry: &CachedEntry, key: &KeyWithCsr) -> X509Request {

@@ -14,8 +14,8 @@ use mintmark_audit::AuditLog;
 use mintmark_audit::published::PublishedLog;
 use mintmark_backup::create::BackupSource;
 use mintmark_consensus::Consensus;
-use mintmark_fanout::PushStreams;
 use mintmark_fanout::acknowledgements::AcknowledgementQueue;
+use mintmark_fanout::{PushStreams, backlog_reports};
 use mintmark_federation::fetch::BundleFetcher;
 use mintmark_federation::refresh::BundleRefresher;
 use mintmark_federation::settings::FetchSettings;
@@ -138,6 +138,16 @@ impl Components {
         let shedder = Arc::new(admission.clone());
         let signer = Signer::start(&host, &consensus, vault, upstream, shedder, tasks);
         let issuer = Arc::clone(&signer.issuer);
+        let push_streams =
+            PushStreams::start(consensus.clone(), &host, metrics.fanout.clone(), tasks);
+        let load = admission.clone();
+        let is_backlogged = Box::new(move || load.is_backlogged());
+        backlog_reports::start(
+            push_streams.clone(),
+            consensus.clone(),
+            is_backlogged,
+            tasks,
+        );
         Self {
             svid_requests: SvidRequestHandler::new(
                 issuer,
@@ -155,12 +165,7 @@ impl Components {
                 admission,
                 &limits,
             ),
-            push_streams: PushStreams::start(
-                consensus.clone(),
-                &host,
-                metrics.fanout.clone(),
-                tasks,
-            ),
+            push_streams,
             own_svid: OwnSvid::default(),
             bundle_refresher: BundleRefresher {
                 consensus: consensus.clone(),

@@ -13,7 +13,6 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_queries::affected_agents::{
     Urgency, affected_agents, agents_with_changed_privileges, next_entry_expiry,
 };
-use mintmark_queries::renewal_pace::may_start_turns;
 use mintmark_state::{State, StatePosition};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -37,8 +36,6 @@ pub(super) struct Hub {
     shared: Arc<SharedUpdate>,
     next_entry_expiry: Option<Timestamp>,
     events_in_round: usize,
-    /// How much longer a commit takes than on a LAN.
-    link_delay: Duration,
 }
 
 impl Hub {
@@ -53,7 +50,6 @@ impl Hub {
             shared,
             next_entry_expiry: None,
             events_in_round: 0,
-            link_delay: Duration::ZERO,
         }
     }
 
@@ -66,7 +62,6 @@ impl Hub {
             if Instant::now() >= next_check {
                 next_check = Instant::now() + STALENESS_CHECK_INTERVAL;
                 self.check_staleness();
-                self.link_delay = consensus.extend_timeout(Duration::ZERO);
             }
             let visited = consensus.read(|state| self.dispatch(state));
             if self.wake_streams(visited / VISITS_PER_WAKE).await {
@@ -119,11 +114,6 @@ impl Hub {
                 .retain(|agent, _| state.agent_record(agent).is_some());
             open.reports
                 .retain(|agent| state.agent_record(agent).is_some());
-        }
-        if open.turns.is_wave_due() && !self.streams.was_stale() && may_start_turns(state, now) {
-            for stream in open.turns.start(self.link_delay) {
-                open.wakes.push(stream, Urgency::Broadcast);
-            }
         }
         drop(open);
         (self.position, self.time, self.shared) = (state.position(), now, shared);

@@ -9,11 +9,11 @@
 )]
 
 pub mod acknowledgements;
+pub mod backlog_reports;
 mod hub;
 pub mod large_updates;
 mod metrics;
 pub mod node_reports;
-mod renewal_turns;
 pub mod shared_update;
 pub mod update;
 mod wake_queue;
@@ -27,7 +27,6 @@ use mintmark_consensus::{AgentPresenceSource, Consensus};
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::agent::v1::NodeReport;
-use mintmark_proto::mintmark::agent::v1::agent_message::Acknowledge;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_queries::affected_agents::Urgency;
 use mintmark_runtime::host::Host;
@@ -40,7 +39,6 @@ use self::hub::Hub;
 use self::large_updates::LargeUpdates;
 pub use self::metrics::FanoutMetrics;
 use self::node_reports::NodeReports;
-use self::renewal_turns::RenewalTurns;
 use self::shared_update::{SharedUpdate, SharedUpdateCache};
 use self::wake_queue::{StreamId, WakeQueue};
 
@@ -77,7 +75,6 @@ struct Shared {
 struct OpenStreams {
     by_agent: BTreeMap<SpiffeId, ConnectedAgent>,
     wakes: WakeQueue,
-    turns: RenewalTurns,
     reports: NodeReports,
     /// When each disconnected agent last had an open stream.
     left: BTreeMap<SpiffeId, Timestamp>,
@@ -114,28 +111,9 @@ impl StreamSubscription {
         self.loop_waker.wait().await;
     }
 
-    /// Queues the agent for a turn to renew its tainted SVIDs, or ends its turn if it has none left.
-    pub fn record_renewals(&self, acknowledge: &Acknowledge) {
-        let turns = &mut self.push_streams.lock().turns;
-        if acknowledge.holds_nothing_tainted {
-            turns.finish(self.id, &self.agent)
-        } else {
-            turns.request(self.id, &self.agent, acknowledge.svid_count)
-        }
-        if turns.is_wave_due() {
-            self.push_streams.0.hub_waker.wake();
-        }
-    }
-
     pub fn record_report(&self, host_name: String, report: &NodeReport) {
         let reports = &mut self.push_streams.lock().reports;
         reports.record(&self.agent, self.id, host_name, report);
-    }
-
-    /// Returns true if the agent should renew its tainted SVIDs now.
-    #[must_use]
-    pub fn has_turn(&self) -> bool {
-        self.push_streams.lock().turns.is_running(&self.agent)
     }
 
     /// Schedules a wake-up at `deadline`, replacing the previous one.
@@ -156,7 +134,6 @@ impl Drop for StreamSubscription {
         let now = self.push_streams.0.clock.now();
         let mut streams = self.push_streams.lock();
         streams.wakes.remove(self.id);
-        streams.turns.cancel_request(self.id);
         streams.reports.close_stream(&self.agent, self.id);
         if let Some(of_agent) = streams.by_agent.get_mut(&self.agent) {
             of_agent.streams.retain(|id| *id != self.id);

@@ -8,7 +8,9 @@ use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::state::v1::{KeyRevocation, PqMode};
 use mintmark_queries::affected_agents::Urgency;
 use mintmark_queries::privileged_ids::{PrivilegedIds, may_outdate_privileged_ids, privileged_ids};
-use mintmark_queries::renewal_pace::announced_spread;
+use mintmark_queries::renewal_pace::{
+    announced_spread, background_delay, is_manual_taint, is_routine_taint,
+};
 use mintmark_state::{State, StatePosition};
 use parking_lot::Mutex;
 
@@ -19,7 +21,7 @@ pub struct SharedUpdate {
     trust: Option<Arc<ClusterAuthorities>>,
     pub(super) bundle: Option<Arc<wire::Bundle>>,
     pub(super) tainted: Vec<String>,
-    taint_spreads: Vec<wire::TaintSpread>,
+    pub(super) taint_spreads: Vec<wire::TaintSpread>,
     pub(super) defaults: Option<wire::Defaults>,
     /// Gains an item only when the pin in `defaults` changes.
     pub(super) key_revocations: Vec<KeyRevocation>,
@@ -44,10 +46,14 @@ impl SharedUpdate {
         let spreads = tainted.iter().map(|(id, one)| {
             // The spread of a manual taint follows the number of SVIDs, and each change would wake every stream.
             let mut known = previous.iter().flat_map(|previous| &previous.taint_spreads);
-            let known = known.find(|known| known.authority_id == *id).cloned();
+            let known = known
+                .find(|known| known.authority_id == *id && is_manual_taint(one))
+                .cloned();
             known.unwrap_or_else(|| wire::TaintSpread {
                 authority_id: id.clone(),
                 seconds: announced_spread(state, one).as_secs(),
+                background_delay_ms: background_delay(state, one).as_millis().try_into().ok(),
+                routine: is_routine_taint(state, one),
             })
         });
         Self {
@@ -68,14 +74,6 @@ impl SharedUpdate {
             return Some(Urgency::BroadcastDenial);
         }
         (self.defaults != previous.defaults).then_some(Urgency::Broadcast)
-    }
-
-    pub(super) fn taint_spreads(&self, has_turn: bool) -> Vec<wire::TaintSpread> {
-        let spreads = self.taint_spreads.iter().map(|spread| wire::TaintSpread {
-            authority_id: spread.authority_id.clone(),
-            seconds: if has_turn { 0 } else { spread.seconds },
-        });
-        spreads.collect()
     }
 
     pub(super) fn has_taints_of(&self, other: &Self) -> bool {

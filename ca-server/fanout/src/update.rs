@@ -35,7 +35,6 @@ pub struct AgentSyncState {
     /// The state position of the last update that was sent, or `None` if the next one must be sent in any case.
     position: Option<StatePosition>,
     entries_visited: usize,
-    has_turn: bool,
     /// The agent predates claims and subjects, so it withholds them from brokers only if their IDs are privileged.
     /// Newer agents decide per entry, and still serve other entries with those IDs.
     ignores_claims: bool,
@@ -69,6 +68,7 @@ impl AgentUpdate {
             entries: entries.map(|one| one.entry.as_ref().into()).collect(),
             shared_entry_ids: shared.map(|one| one.entry.id.to_string()).collect(),
             marks_shared_entries: true,
+            parks_requests: true,
             removed_entry_ids: delta.removed.iter().map(ToString::to_string).collect(),
             ..update
         }
@@ -221,14 +221,6 @@ impl AgentSyncState {
         missing
     }
 
-    /// Sets whether updates tell the agent to renew its tainted SVIDs now. Returns true if that requires an update.
-    pub fn set_turn(&mut self, has_turn: bool) -> bool {
-        let has_started = has_turn && !self.has_turn;
-        self.has_turn = has_turn;
-        self.position.take_if(|_| has_started);
-        has_started
-    }
-
     /// Returns the earliest SVID expiry among the reported agents that share this agent's node name. The conflict with
     /// that agent ends then, unless it renews its SVID.
     #[must_use]
@@ -252,7 +244,6 @@ impl AgentSyncState {
         if delta.complete {
             // The agent will discard everything that this update omits.
             *self = Self {
-                has_turn: self.has_turn,
                 ignores_claims: self.ignores_claims,
                 ..Self::default()
             };
@@ -268,7 +259,7 @@ impl AgentSyncState {
             position: Some(position_to_wire(state.position())),
             history_fingerprint: state.history_fingerprint(state.position()).unwrap_or(0),
             tainted_authorities: shared.tainted.clone(),
-            taint_spreads: shared.taint_spreads(self.has_turn),
+            taint_spreads: shared.taint_spreads.clone(),
             defaults: shared.defaults.as_ref().filter(|_| !has_defaults).cloned(),
             node: self.changed_node(state, agent, now),
             privileged_ids: self.changed_privileged_ids(state, &shared, agent, now),

@@ -1,20 +1,22 @@
 //! How fast agents renew the SVIDs of a tainted authority.
 //!
-//! The taint's spread is the slowest pace. Servers speed it up by giving agents turns (`mintmark_fanout`).
+//! Agents park their requests at the servers, whose spare capacity sets the pace. The taint's spread paces agents that
+//! cannot do that, and tells the others when a fixed deadline makes their requests urgent.
 
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
-use mintmark_state::State;
+use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityKind, AuthorityState};
+use mintmark_state::{FORMAT_RENEWAL_PROGRESS, State};
 
-use crate::rotation::{
-    REVOCATION_GRACE, SVID_REPLACEMENT_PERIOD_MIN, renewal_spread, revocable_from,
-    tainted_svid_replacement_period,
-};
+use crate::rotation::{REVOCATION_GRACE, SVID_REPLACEMENT_PERIOD_MIN, revocable_from};
 use crate::rotation_deadlines::COMPROMISE_SPREAD_MAX;
 
-/// The assumed renewal rate with turns, until there is progress to measure.
+/// How often a server reports its backlog. It is half of the shortest deadline that a rotation can have.
+pub const BACKLOG_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The SVIDs per second that a spread asks for. Older agents do not adapt to the servers, so it suits very small ones.
+const SPREAD_PER_SECOND: u64 = 50;
+/// The assumed renewal rate, until there is progress to measure.
 const EXPECTED_PER_SECOND: u64 = 400;
 /// A planning run may scan all agents, and their reports keep causing runs. This pause keeps the total cost linear.
 const PLANNING_PAUSE_PER_AGENT: Duration = Duration::from_micros(50);
@@ -41,43 +43,128 @@ pub fn planning_pause(state: &State) -> Duration {
     PLANNING_PAUSE_PER_AGENT.saturating_mul(if waits_for_agents { agents } else { 0 })
 }
 
-/// Returns true if an X.509 authority is tainted, and its SVIDs can be replaced now.
-#[must_use]
-pub fn may_start_turns(state: &State, now: Timestamp) -> bool {
-    let kind = AuthorityKind::X509;
-    state.authorities(kind).any(|one| one.tainted)
-        && state.active_authority(kind).is_some_and(|active| {
-            // It may have been activated without acknowledgements.
-            let published = Timestamp::from_unix_millis(active.published_at_ms);
-            state.is_signing_authority(&active.id, now)
-                && now.since(published) >= bundle_delivery_time(state)
-        })
+/// Returns true if the revocation after a rotation's taint waits for as long as the servers need.
+fn can_wait_for_capacity(state: &State, authority: &Authority) -> bool {
+    state.format_version() >= FORMAT_RENEWAL_PROGRESS
+        && authority.kind() == AuthorityKind::X509
+        && !state.is_authority_compromised(authority)
 }
 
-/// Returns the spread to send to agents. A manual taint records none, and is as urgent as a compromise.
+/// Returns true if an operator tainted the authority directly, which is as urgent as a compromise.
+#[must_use]
+pub const fn is_manual_taint(tainted: &Authority) -> bool {
+    tainted.taint_spread_seconds == 0
+}
+
+/// Returns true if the renewals for this taint have no fixed deadline.
+#[must_use]
+pub fn is_routine_taint(state: &State, tainted: &Authority) -> bool {
+    !is_manual_taint(tainted) && can_wait_for_capacity(state, tainted)
+}
+
+/// Returns how long agents wait before they request renewals. After a manual taint, the successor may not exist yet, and
+/// peers must receive it before they see its SVIDs.
+#[must_use]
+pub fn background_delay(state: &State, tainted: &Authority) -> Duration {
+    if is_manual_taint(tainted) {
+        bundle_delivery_time(state)
+    } else {
+        Duration::ZERO
+    }
+}
+
+/// Returns the spread to send to agents. A compromise also shortens that of an earlier taint.
 #[must_use]
 pub fn announced_spread(state: &State, tainted: &Authority) -> Duration {
-    match tainted.taint_spread_seconds {
-        0 => tainted_svid_replacement_period(state).min(COMPROMISE_SPREAD_MAX),
-        seconds => Duration::from_secs(seconds),
+    let recorded = Duration::from_secs(tainted.taint_spread_seconds);
+    if is_manual_taint(tainted) {
+        tainted_svid_replacement_period(state).min(COMPROMISE_SPREAD_MAX)
+    } else if state.is_authority_compromised(tainted) {
+        recorded.min(COMPROMISE_SPREAD_MAX)
+    } else {
+        recorded
     }
+}
+
+/// Returns the spread that the authority would get if it were tainted now.
+pub(crate) fn renewal_spread(state: &State, authority: &Authority, now: Timestamp) -> Duration {
+    let period = tainted_svid_replacement_period(state);
+    // If no agent follows the spread, a long one would only prolong the wait for a stuck node.
+    let is_unused = can_wait_for_capacity(state, authority) && !has_older_agents(state, now);
+    if is_unused || state.is_authority_compromised(authority) {
+        period.min(COMPROMISE_SPREAD_MAX)
+    } else {
+        period
+    }
+}
+
+/// Returns a spread for all valid SVIDs. It is capped at the time that regular renewal would take.
+#[must_use]
+pub fn tainted_svid_replacement_period(state: &State) -> Duration {
+    let valid = u64::try_from(state.unexpired_serial_count()).unwrap_or(u64::MAX);
+    let half_life = state
+        .settings()
+        .map_or(0, |settings| settings.x509_svid_ttl_seconds / 2);
+    Duration::from_secs((valid / SPREAD_PER_SECOND).min(half_life)).max(SVID_REPLACEMENT_PERIOD_MIN)
+}
+
+/// Returns true if an agent that knows the active authority predates background requests, or reports no release.
+fn has_older_agents(state: &State, now: Timestamp) -> bool {
+    let sequence = state
+        .active_authority(AuthorityKind::X509)
+        .map_or(0, |one| one.published_sequence);
+    let release = |node: &AttestedNode| {
+        let mut numbers = node
+            .agent_version
+            .split('.')
+            .map(|text| text.parse::<u32>().ok());
+        Some((numbers.next()??, numbers.next()??))
+    };
+    state
+        .agents_to_wait_for(now)
+        .filter(|node| node.acknowledged_bundle_sequence >= sequence)
+        .any(|node| release(node) < Some((0, 7)))
+}
+
+/// Returns true if a server has recently reported that renewals are waiting for its capacity.
+pub(crate) fn awaits_capacity(state: &State, now: Timestamp) -> bool {
+    let reported = Timestamp::from_unix_millis(state.renewal_progress().backlog_at_ms);
+    now.since(reported) < BACKLOG_REPORT_INTERVAL.saturating_mul(3)
 }
 
 /// Estimates how long the renewals would take if the authority were tainted now.
 pub(crate) fn expected_renewal_time(state: &State, old: &Authority, now: Timestamp) -> Duration {
-    let spread = renewal_spread(state, old);
-    // Older agents get no turns.
-    let is_older = |version: &str| version.starts_with("0.3.") || version.starts_with("0.4.");
-    if state
-        .agents_to_wait_for(now)
-        .any(|node| is_older(&node.agent_version))
-    {
-        return spread;
+    if has_older_agents(state, now) {
+        return renewal_spread(state, old, now);
     }
     let seconds = state.unexpired_serial_count() as u64 / EXPECTED_PER_SECOND;
-    Duration::from_secs(seconds)
-        .max(SVID_REPLACEMENT_PERIOD_MIN)
-        .min(spread)
+    Duration::from_secs(seconds).max(SVID_REPLACEMENT_PERIOD_MIN)
+}
+
+fn finished_agents(state: &State, old: &Authority, now: Timestamp) -> usize {
+    state
+        .agents_to_wait_for(now)
+        .filter(|node| node.replaced_sequence >= old.tainted_sequence)
+        .count()
+}
+
+/// Estimates how many of the `awaited` agents will not have renewed by `deadline`, at the rate since the taint.
+pub(crate) fn agents_missing_deadline(
+    state: &State,
+    old: &Authority,
+    awaited: usize,
+    deadline: Timestamp,
+    now: Timestamp,
+) -> usize {
+    let elapsed = now.since(Timestamp::from_unix_millis(old.tainted_at_ms));
+    if elapsed < SVID_REPLACEMENT_PERIOD_MIN {
+        return 0;
+    }
+    let in_time = (finished_agents(state, old, now) as u64)
+        .saturating_mul(deadline.since(now).as_secs())
+        .checked_div(elapsed.as_secs())
+        .unwrap_or(0);
+    awaited.saturating_sub(usize::try_from(in_time).unwrap_or(usize::MAX))
 }
 
 /// Estimates when a tainted authority can be revoked, while `awaited` agents have yet to renew.
@@ -89,10 +176,7 @@ pub(crate) fn expected_revocation(
 ) -> Timestamp {
     let tainted_at = Timestamp::from_unix_millis(old.tainted_at_ms);
     let elapsed = now.since(tainted_at);
-    let agents = state.agents_to_wait_for(now);
-    let done = agents
-        .filter(|node| node.replaced_sequence >= old.tainted_sequence)
-        .count();
+    let done = finished_agents(state, old, now);
     let count = |agents: usize| u32::try_from(agents).unwrap_or(u32::MAX);
     let total = elapsed.saturating_mul(count(done.saturating_add(awaited)));
     let renewals = if elapsed < SVID_REPLACEMENT_PERIOD_MIN {
@@ -100,7 +184,12 @@ pub(crate) fn expected_revocation(
     } else {
         total.checked_div(count(done)).unwrap_or(total)
     };
-    let end = tainted_at.saturating_add(renewals.max(SVID_REPLACEMENT_PERIOD_MIN));
-    end.saturating_add(REVOCATION_GRACE)
-        .min(revocable_from(state, old))
+    let end = tainted_at
+        .saturating_add(renewals.max(SVID_REPLACEMENT_PERIOD_MIN))
+        .saturating_add(REVOCATION_GRACE);
+    if awaits_capacity(state, now) {
+        end
+    } else {
+        end.min(revocable_from(state, old))
+    }
 }

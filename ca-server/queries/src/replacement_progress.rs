@@ -12,7 +12,10 @@ use mintmark_state::{State, is_pending_or_in_bundle, missing_acknowledgements};
 
 use crate::compromise::must_revoke;
 use crate::key_set_cache::earliest_activation_for_verifiers;
-use crate::renewal_pace::{bundle_delivery_time, expected_renewal_time, expected_revocation};
+use crate::renewal_pace::{
+    agents_missing_deadline, awaits_capacity, bundle_delivery_time, expected_renewal_time,
+    expected_revocation,
+};
 use crate::rotation::{REVOCATION_GRACE, proof_deadline, revocable_from};
 use crate::rotation_deadlines::{
     COMPROMISE_REVOCATION_WAIT, STALL_TIME, activation_deadline, awaited_renewals,
@@ -60,10 +63,14 @@ pub struct AuthorityKindProgress {
     pub waiting_for: Vec<String>,
     /// The number of parties that have not yet completed this phase.
     pub waiting_count: usize,
-    /// When this phase ends at the latest, provided that the servers can act.
+    /// When this phase ends at the latest, provided that the servers can act. Renewals postpone a routine revocation.
     pub deadline: Option<Timestamp>,
     /// Whether this phase is taking much longer than in a healthy cluster.
     pub is_stalled: bool,
+    /// Whether renewals are queued at busy servers.
+    pub awaits_capacity: bool,
+    /// The estimated number of agents that busy servers will not serve before a compromised authority is revoked.
+    pub agents_at_risk: usize,
     /// The estimated completion time of the last phase.
     pub expected_completion: Timestamp,
 }
@@ -110,6 +117,8 @@ struct PendingStep {
     deadline: Timestamp,
     /// The estimated end of the replacement.
     expected: Timestamp,
+    awaits_capacity: bool,
+    agents_at_risk: usize,
 }
 
 impl PendingStep {
@@ -119,6 +128,8 @@ impl PendingStep {
             due: time,
             deadline: time,
             expected: time,
+            awaits_capacity: false,
+            agents_at_risk: 0,
         }
     }
 }
@@ -164,6 +175,8 @@ fn report(
             .collect(),
         deadline: is_running.then_some(step.deadline),
         is_stalled: is_running && now.since(step.due) >= STALL_TIME,
+        awaits_capacity: is_running && step.awaits_capacity,
+        agents_at_risk: step.agents_at_risk,
         expected_completion: step.expected,
     }
 }
@@ -183,9 +196,9 @@ fn preparation(
         waiting_for: unproven
             .map(|server| format!("server/{}", server.node_id))
             .collect(),
-        due,
         deadline: proof_deadline(state, due),
         expected,
+        ..PendingStep::at(due)
     }
 }
 
@@ -287,14 +300,28 @@ fn revocation_of_tainted(state: &State, old: &Authority, now: Timestamp) -> Pend
     if old.kind() == AuthorityKind::X509 {
         let limit = extended_deadline(state, now).unwrap_or(limit).max(limit);
         step.deadline = step.deadline.max(limit).min(latest);
-        let agents = awaited_renewals(state, old, limit, now);
-        step.waiting_for
-            .extend(agents.map(|node| node.agent_id.clone()));
-        let renewed = expected_revocation(state, old, step.waiting_for.len(), now);
+        let agents = Vec::from_iter(
+            awaited_renewals(state, old, limit, now).map(|node| node.agent_id.clone()),
+        );
+        step.awaits_capacity = !agents.is_empty() && awaits_capacity(state, now);
+        if step.awaits_capacity && must_revoke(state, old) {
+            step.agents_at_risk =
+                agents_missing_deadline(state, old, agents.len(), step.deadline, now);
+        }
+        let renewed = expected_revocation(state, old, agents.len(), now);
+        step.waiting_for.extend(agents);
         step.expected = renewed.max(unrenewable).min(latest);
     }
     if now.since(step.due) > ACKNOWLEDGEMENT_TIME_MAX {
         step.expected = step.deadline;
+    }
+    // A backlog postpones the deadline, but it is no progress.
+    if step.awaits_capacity {
+        let progress_ms = state
+            .renewal_progress()
+            .completed_at_ms
+            .max(old.tainted_at_ms);
+        step.due = step.due.min(Timestamp::from_unix_millis(progress_ms));
     }
     step.expected = step.expected.max(now);
     step

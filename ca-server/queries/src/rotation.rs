@@ -24,10 +24,8 @@ use mintmark_state::{
 
 use crate::compromise::{must_revoke, overdue_servers};
 use crate::key_set_cache::earliest_activation_for_verifiers;
-use crate::renewal_pace::announced_spread;
-use crate::rotation_deadlines::{
-    COMPROMISE_SPREAD_MAX, activation_deadline, awaited_renewals, revocation_deadline,
-};
+use crate::renewal_pace::{announced_spread, is_routine_taint, renewal_spread};
+use crate::rotation_deadlines::{activation_deadline, awaited_renewals, revocation_deadline};
 
 /// How long a prepared authority waits for other servers' proofs of possession before it is published.
 ///
@@ -37,9 +35,6 @@ pub const KEY_POSSESSION_PROOF_WAIT: Duration = Duration::from_secs(10);
 
 /// Minimum period over which agents spread the replacement of a tainted authority's SVIDs.
 pub const SVID_REPLACEMENT_PERIOD_MIN: Duration = Duration::from_secs(10);
-
-/// The rate at which SVIDs are replaced without turns. One small server sustains it, including the agents' handshakes.
-const REPLACED_PER_SECOND: u64 = 150;
 
 /// Delay between the last replacement and the revocation, so that workloads can load their new SVIDs.
 pub(crate) const REVOCATION_GRACE: Duration = Duration::from_secs(5);
@@ -108,8 +103,8 @@ impl RotationStep {
         }
     }
 
-    /// Returns how long the step must have been due before it is performed. The state does not record when the last
-    /// agent renewed, so this is the grace period of a revocation that is ahead of schedule.
+    /// Returns how long the step must have been due before it is performed. This is the grace period of a revocation
+    /// that follows the last renewal.
     #[must_use]
     pub fn delay(&self, state: &State, now: Timestamp) -> Duration {
         let is_early = |old: &Authority| {
@@ -248,7 +243,7 @@ fn plan_kind(
         let useless = authority.tainted || authority.not_after_ms <= now.unix_millis();
         // Only one successor per kind can be pending, so retire this successor before preparing its replacement.
         if is_outdated(authority) || useless {
-            return Some(removal(state, authority));
+            return Some(removal(state, authority, now));
         }
         on_its_way = Some(authority);
     }
@@ -304,7 +299,7 @@ fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rota
     });
     old.find_map(|authority| {
         if !authority.tainted {
-            return Some(taint(state, authority));
+            return Some(taint(state, authority, now));
         }
         let deadline = revocation_deadline(state, authority, revocable_from(state, authority));
         let tainted_for = now.since(Timestamp::from_unix_millis(authority.tainted_at_ms));
@@ -320,42 +315,26 @@ fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rota
     })
 }
 
-fn taint(state: &State, authority: &Authority) -> RotationStep {
+fn taint(state: &State, authority: &Authority, now: Timestamp) -> RotationStep {
     RotationStep::Taint {
         id: authority.id.clone(),
-        spread: renewal_spread(state, authority),
+        spread: renewal_spread(state, authority, now),
     }
 }
 
-/// Returns the period over which agents would renew this authority's SVIDs if it were tainted now.
-pub(crate) fn renewal_spread(state: &State, authority: &Authority) -> Duration {
-    let period = tainted_svid_replacement_period(state);
-    if must_revoke(state, authority) {
-        period.min(COMPROMISE_SPREAD_MAX)
-    } else {
-        period
-    }
-}
-
-/// Returns the period over which agents replace all valid SVIDs. The period grows with the number of SVIDs, and is
-/// capped at the time that regular renewal would take.
-#[must_use]
-pub fn tainted_svid_replacement_period(state: &State) -> Duration {
-    let valid = u64::try_from(state.unexpired_serial_count()).unwrap_or(u64::MAX);
-    let half_life = state
-        .settings()
-        .map_or(0, |settings| settings.x509_svid_ttl_seconds / 2);
-    let wanted = Duration::from_secs((valid / REPLACED_PER_SECOND).min(half_life));
-    wanted.max(SVID_REPLACEMENT_PERIOD_MIN)
-}
-
-/// Returns when a tainted authority can be revoked if its SVIDs are renewed at the slowest pace.
+/// Returns when the renewals for a tainted authority should be over. A routine rotation has no minimum rate, so this
+/// time moves while agents finish or wait for capacity.
 #[must_use]
 pub fn revocable_from(state: &State, authority: &Authority) -> Timestamp {
     let spread = announced_spread(state, authority).max(SVID_REPLACEMENT_PERIOD_MIN);
-    Timestamp::from_unix_millis(authority.tainted_at_ms)
-        .saturating_add(spread)
-        .saturating_add(REVOCATION_GRACE)
+    let mut end = Timestamp::from_unix_millis(authority.tainted_at_ms).saturating_add(spread);
+    if is_routine_taint(state, authority) {
+        let progress = state.renewal_progress();
+        end = end.max(Timestamp::from_unix_millis(
+            progress.completed_at_ms.max(progress.backlog_at_ms),
+        ));
+    }
+    end.saturating_add(REVOCATION_GRACE)
 }
 
 fn plan_prepared(
@@ -484,7 +463,7 @@ fn activation_at_deadline(
 ) -> RotationStep {
     let is_allowed = state.may_skip_parties(active) || state.activation_is_forced(next.kind(), now);
     if !is_allowed || state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
-        return taint(state, active);
+        return taint(state, active, now);
     }
     RotationStep::Activate {
         id: next.id.clone(),
@@ -561,21 +540,21 @@ fn retirable(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rotat
         .authorities(kind)
         .filter(|authority| authority.state() == AuthorityState::Old);
     old.find(|authority| authority.last_svid_not_after_ms < now.unix_millis())
-        .map(|authority| removal(state, authority))
+        .map(|authority| removal(state, authority, now))
 }
 
 /// Plans the removal of an authority that has no valid SVIDs. Servers of release 0.4 recognize expired SVIDs from any
 /// retired authority, so a compromised one is revoked instead.
-fn removal(state: &State, authority: &Authority) -> RotationStep {
+fn removal(state: &State, authority: &Authority, now: Timestamp) -> RotationStep {
     let id = authority.id.clone();
     // The taint keeps a restore from bringing back a key that an operator has replaced.
     let is_replaced_jwt_key = authority.kind() == AuthorityKind::Jwt
         && authority.last_svid_not_after_ms != 0
         && state.should_withdraw_authority(authority);
     match (state.is_authority_compromised(authority), authority.tainted) {
-        (false, false) if is_replaced_jwt_key => taint(state, authority),
+        (false, false) if is_replaced_jwt_key => taint(state, authority, now),
         (false, _) => RotationStep::Retire { id },
-        (true, false) => taint(state, authority),
+        (true, false) => taint(state, authority, now),
         (true, true) => RotationStep::Revoke { id },
     }
 }

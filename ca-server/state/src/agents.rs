@@ -643,6 +643,7 @@ impl State {
     pub(crate) fn acknowledge_bundle(
         &mut self,
         body: &AcknowledgeBundle,
+        now: Timestamp,
     ) -> Decision<CommandResult> {
         if body.acknowledgements.len() > ACKNOWLEDGEMENT_BATCH_MAX {
             return Err(CommandRefusal::too_many_acknowledgements(
@@ -652,7 +653,7 @@ impl State {
         let items = body
             .acknowledgements
             .iter()
-            .map(|item| self.acknowledge(item))
+            .map(|item| self.acknowledge(item, now))
             .collect();
         Ok(CommandResult {
             items,
@@ -660,14 +661,22 @@ impl State {
         })
     }
 
-    fn acknowledge(&mut self, item: &acknowledge_bundle::Acknowledgement) -> ItemResult {
-        match self.try_acknowledge(item) {
+    fn acknowledge(
+        &mut self,
+        item: &acknowledge_bundle::Acknowledgement,
+        now: Timestamp,
+    ) -> ItemResult {
+        match self.try_acknowledge(item, now) {
             Ok(()) => ItemResult::default(),
             Err(refused) => refused.into_item_result(0),
         }
     }
 
-    fn try_acknowledge(&mut self, item: &acknowledge_bundle::Acknowledgement) -> Decision<()> {
+    fn try_acknowledge(
+        &mut self,
+        item: &acknowledge_bundle::Acknowledgement,
+        now: Timestamp,
+    ) -> Decision<()> {
         let agent = self.parse_agent_id(&item.agent_id)?;
         self.nodes.active_agent(&agent)?;
         if !item.presented_serial.is_empty() {
@@ -687,10 +696,14 @@ impl State {
             );
             return Err(CommandRefusal::invalid(detail));
         }
+        self.record_renewal_progress(&agent, item, now);
+        if item.awaits_capacity {
+            return Ok(());
+        }
         let replaces = self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT;
         let names_keys = self.format_version() >= crate::core::format::FORMAT_POST_QUANTUM;
         let names_hosts = self.format_version() >= FORMAT_RELEASE_0_3;
-        let now = self.position().to_sequence_number();
+        let position = self.position().to_sequence_number();
         self.nodes.update(&agent, |record| {
             // A streaming agent reports the bundle that it is serving. A poll confirms only that the response to the
             // previous poll was received.
@@ -703,7 +716,7 @@ impl State {
             record.streams = item.streams;
             record.post_quantum = names_keys && item.post_quantum;
             if replaces {
-                let said = item.replaced_sequence.min(now);
+                let said = item.replaced_sequence.min(position);
                 record.replaced_sequence = record.replaced_sequence.max(said);
                 if !item.version.is_empty() && item.configured_pin.len() <= PIN_MAX {
                     record.configured_pin.clone_from(&item.configured_pin);

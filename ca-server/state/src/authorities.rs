@@ -17,6 +17,7 @@ pub(crate) mod lost_authorities;
 pub(crate) mod offline;
 pub(crate) mod post_quantum;
 mod pruned_revocations;
+mod renewal_progress;
 pub(crate) mod replacement;
 mod skipped_parties;
 
@@ -33,7 +34,7 @@ use mintmark_proto::mintmark::raft::v1::{
     RetireAuthority, RevokeAuthority, TaintAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{
-    Authority, AuthorityKind, AuthorityRequest, AuthorityState, Snapshot,
+    Authority, AuthorityKind, AuthorityRequest, AuthorityState, RenewalProgress, Snapshot,
 };
 pub use mintmark_records::authority::authority_kind_name;
 use sha2::{Digest as _, Sha256};
@@ -68,6 +69,7 @@ pub(crate) struct Authorities {
     request: Option<AuthorityRequest>,
     /// See [`pruned_revocations`].
     pruned_revoked_keys: Vec<Vec<u8>>,
+    renewal_progress: Option<RenewalProgress>,
 }
 
 impl Authorities {
@@ -147,6 +149,7 @@ impl Authorities {
         let mut decoded = Self {
             request: snapshot.authority_request.clone(),
             pruned_revoked_keys: snapshot.pruned_revoked_keys.clone(),
+            renewal_progress: snapshot.renewal_progress,
             ..Self::default()
         };
         for authority in &snapshot.authorities {
@@ -162,6 +165,7 @@ impl Authorities {
         snapshot.authorities = self.iter().cloned().collect();
         snapshot.foreign_authorities = self.foreign().cloned().collect();
         snapshot.authority_request = self.request.clone();
+        snapshot.renewal_progress = self.renewal_progress;
         snapshot
             .pruned_revoked_keys
             .clone_from(&self.pruned_revoked_keys);
@@ -403,6 +407,9 @@ impl State {
             authority.tainted_sequence = position.to_sequence_number();
             authority.tainted_at_ms = context.now.unix_millis();
             authority.taint_spread_seconds = body.spread_seconds;
+        }
+        if authority.kind() == AuthorityKind::X509 {
+            self.authorities.renewal_progress = None;
         }
         let before = authority_state_name(&authority);
         self.authorities.put(authority);

@@ -7,6 +7,10 @@ use mintmark_proto::mintmark::state::v1::AuthorityKind;
 
 use crate::party_names::PartyNames;
 
+/// What to do if the servers cannot renew all SVIDs before a compromised authority is revoked.
+pub const ADD_CAPACITY: &str = "give the servers more CPU now. The deadline does not move, and the workloads of a late agent \
+     have no X.509-SVID until it has renewed";
+
 /// Returns the lists of parties that a rotation is waiting for.
 pub fn awaited_parties(replacement: &Replacement) -> Vec<&[String]> {
     let running = replacement
@@ -19,6 +23,7 @@ pub fn awaited_parties(replacement: &Replacement) -> Vec<&[String]> {
 /// Returns true if a stalled step would skip most agents at its deadline.
 pub fn is_missing_most_agents(part: &Part) -> bool {
     part.stalled
+        && !part.awaits_capacity
         && part.waiting_count > part.agents / 2
         && part.agents_done < part.agents.div_ceil(2)
 }
@@ -43,7 +48,14 @@ pub fn describe_step(part: &Part, replacement: &Replacement, names: &PartyNames)
         Phase::Done => "done: the old authority was withdrawn".to_owned(),
         Phase::Unspecified => "unknown".to_owned(),
     };
-    if !part.waiting_for.is_empty() {
+    if part.agents_at_risk > 0 {
+        text = format!(
+            "{text}; the servers are too busy: at this rate, {} will miss the deadline",
+            part.agents_at_risk
+        );
+    } else if part.awaits_capacity {
+        text.push_str("; waiting for spare capacity on the servers");
+    } else if !part.waiting_for.is_empty() {
         text = format!(
             "{text}; waiting for {}",
             names.list(&part.waiting_for, part.waiting_count)

@@ -13,14 +13,13 @@ use crate::{
         failure::Failure,
         timing::{RETRY_FIRST, RETRY_MAX, SLOW_RETRY, jittered},
     },
-    grpc_status::{is_classical_key_refused, mintmark_error_code},
+    grpc_status::{background_overload_delay, is_classical_key_refused, mintmark_error_code},
     pinning::is_key_mismatch,
 };
 
 #[derive(Debug)]
 pub(super) struct AttemptHistory {
     backoff: Backoff,
-    is_resuming: bool,
     logged_reason: String,
 }
 
@@ -28,51 +27,30 @@ impl AttemptHistory {
     pub(super) const fn new() -> Self {
         Self {
             backoff: SLOW_RETRY,
-            is_resuming: false,
             logged_reason: String::new(),
         }
-    }
-
-    /// Must be called before each attempt. Resets the backoff when resumption starts, since earlier renewal failures do
-    /// not mean that resumption will fail.
-    pub(super) fn begin_step(&mut self, step: IdentityStep) {
-        let is_resuming = step == IdentityStep::Resume;
-        if is_resuming && !self.is_resuming {
-            self.backoff.reset();
-        }
-        self.is_resuming = is_resuming;
     }
 
     pub(super) fn record_success(&mut self) {
         *self = Self::new();
     }
 
-    /// Logs an attempt that failed after `elapsed`, and returns the pause before the next one.
+    /// Logs a failed attempt, and returns the pause before the next one.
     pub(super) fn pause_after(
         &mut self,
         step: IdentityStep,
         failure: AttemptFailure,
-        elapsed: Duration,
         jitter_seed: u64,
     ) -> Result<Duration, FatalAgentError> {
-        // While the agent has no SVID, its workloads get neither SVIDs nor withdrawals.
-        let is_awaited = matches!(
-            (step, &failure),
-            (IdentityStep::Resume, AttemptFailure::Retryable(_))
-                | (
-                    IdentityStep::Resume | IdentityStep::Attest,
-                    AttemptFailure::NoConnection(_)
-                )
-        );
         let pause = match failure {
-            // The backoff does not grow, or it would outlast the overload.
+            // The server and the connection layer set the pace, and a backoff on top would outlast the problem.
             AttemptFailure::Overloaded(delay) => delay.max(RETRY_FIRST),
-            _ if is_awaited => {
-                let pause = self.backoff.next_delay(jitter_seed);
-                pause
-                    .min(jittered(RETRY_MAX, jitter_seed))
-                    .saturating_sub(elapsed)
-            }
+            AttemptFailure::NoConnection(_) => RETRY_FIRST,
+            // While the agent has no SVID, its workloads get neither SVIDs nor withdrawals.
+            AttemptFailure::Retryable(_) if step == IdentityStep::Resume => self
+                .backoff
+                .next_delay(jitter_seed)
+                .min(jittered(RETRY_MAX, jitter_seed)),
             _ => self.backoff.next_delay(jitter_seed),
         };
         // Retries may continue for hours, so only a new reason is a warning.
@@ -97,8 +75,8 @@ pub(super) enum AttemptFailure {
     KeyMismatch(String),
     /// The evidence cannot be obtained or confirmed now. An existing SVID can be renewed without it.
     EvidenceUnconfirmed(String),
-    /// The SVID expired or was revoked before it was renewed, so the agent must resume.
-    SvidInvalid,
+    /// The SVID became invalid or its renewal became urgent, which needs another request.
+    Interrupted,
     /// Servers currently reject the agent. It keeps serving from its cache.
     Refused(RefusalReason),
     /// Operator action is required.
@@ -109,7 +87,9 @@ impl AttemptFailure {
     pub(super) fn from_status(status: &Status) -> Self {
         let reason = describe_with_causes(status);
         match Failure::classify(status) {
-            Failure::Overloaded(delay) => Self::Overloaded(delay),
+            Failure::Overloaded(delay) => {
+                Self::Overloaded(background_overload_delay(status).unwrap_or(delay))
+            }
             _ if is_key_mismatch(status) => Self::KeyMismatch(reason),
             failure if failure.ends_link() => Self::NoConnection(reason),
             _ if is_classical_key_refused(status) => {
@@ -132,7 +112,7 @@ impl AttemptFailure {
             | Self::EvidenceUnconfirmed(reason) => Ok(reason),
             Self::Refused(refused) => Ok(refused.to_string()),
             Self::Overloaded(_) => Ok(format!("the server is overloaded ({})", code::OVERLOADED)),
-            Self::SvidInvalid => Ok("it is no longer valid".to_owned()),
+            Self::Interrupted => Ok("the request was interrupted".to_owned()),
             Self::Fatal(error) => Err(error),
         }
     }
@@ -161,10 +141,7 @@ mod tests {
         step: IdentityStep,
         failure: AttemptFailure,
     ) -> Duration {
-        attempts.begin_step(step);
-        attempts
-            .pause_after(step, failure, Duration::ZERO, u64::MAX)
-            .unwrap()
+        attempts.pause_after(step, failure, u64::MAX).unwrap()
     }
 
     #[test]
@@ -186,16 +163,6 @@ mod tests {
                 let failure = AttemptFailure::NoConnection(String::new());
                 assert!(pause(&mut attempts, step, failure) <= RETRY_MAX);
             }
-        }
-    }
-
-    #[test]
-    fn only_the_first_attempt_to_resume_resets_the_backoff() {
-        let mut attempts = AttemptHistory::new();
-        for step in [IdentityStep::Renew, IdentityStep::Resume] {
-            let failure = || AttemptFailure::Retryable(String::new());
-            let pauses = [(); 3].map(|()| pause(&mut attempts, step, failure()).as_millis());
-            assert_eq!(pauses, [199, 399, 799]);
         }
     }
 }

@@ -9,6 +9,7 @@ use tonic::{Code, Status};
 
 use mintmark_identity::{key_manager::KeyAlgorithm, node_attestors::AttestorKind};
 use mintmark_proto::key_binding::is_binding_method;
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::grpc::status::describe_with_causes;
 
 use super::{
@@ -43,6 +44,7 @@ impl AgentSvidManager {
         &mut self,
         step: IdentityStep,
         identity: &StoredIdentity,
+        urgency: Urgency,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let method = self.attestor.as_ref().map(|attestor| attestor.method());
         // Without a valid SVID, only the same key shows servers that this agent has not been replaced.
@@ -56,7 +58,7 @@ impl AgentSvidManager {
         } else {
             self.key_for_next_request(identity).await?
         };
-        let reason = match self.attest(Some(key)).await {
+        let reason = match self.attest(Some(key), urgency).await {
             Err(AttemptFailure::EvidenceUnconfirmed(reason)) => reason,
             attested => return attested,
         };
@@ -67,7 +69,7 @@ impl AgentSvidManager {
         if step == IdentityStep::Resume {
             self.resume(identity).await
         } else {
-            self.renew(identity).await
+            self.renew(identity, urgency).await
         }
     }
 
@@ -75,6 +77,7 @@ impl AgentSvidManager {
     pub(super) async fn attest(
         &self,
         renewal: Option<KeyWithCsr>,
+        urgency: Urgency,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let Some(attestor) = &self.attestor else {
             return Err(AttemptFailure::Fatal(self.nothing_to_attest_with()));
@@ -100,7 +103,7 @@ impl AgentSvidManager {
             }
         };
         let attestor: &dyn NodeAttestor = attestor.as_ref();
-        let mut attested = attest_on_any_server(attestor, self, &key).await;
+        let mut attested = attest_on_any_server(attestor, self, &key, urgency).await;
         // Servers refuse a classical key before they bind the evidence to it. If the response to the second request
         // is lost, single-use evidence stays bound to the ML-DSA key, even after the cluster lifts its requirement.
         let needs_ml_dsa = |status: &Status| {
@@ -114,7 +117,7 @@ impl AgentSvidManager {
                 .store
                 .run(|store| store.next_key(KeyAlgorithm::MlDsa65, None))
                 .await?;
-            attested = attest_on_any_server(attestor, self, &key).await;
+            attested = attest_on_any_server(attestor, self, &key, urgency).await;
         }
         match attested {
             Ok(chain) => self.verify_issued_chain(chain, key, evidence).await,
@@ -171,11 +174,12 @@ async fn attest_on_any_server(
     attestor: &dyn NodeAttestor,
     manager: &AgentSvidManager,
     key: &KeyWithCsr,
+    urgency: Urgency,
 ) -> Result<Vec<Vec<u8>>, Status> {
     let payload = &collect_evidence(attestor).await?;
     let unconfirmed = &OnceLock::new();
-    let chain = manager.call(|connection| async move {
-        let outcome = attest(attestor, payload, connection.channel, key).await;
+    let chain = manager.call(urgency, |connection| async move {
+        let outcome = attest(attestor, payload, connection.channel, key, urgency).await;
         outcome.inspect_err(|status| {
             if mintmark_error_code(status) == Some(code::EVIDENCE_UNCONFIRMED) {
                 unconfirmed.get_or_init(|| status.clone());

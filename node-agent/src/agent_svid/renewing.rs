@@ -9,6 +9,7 @@ use mintmark_identity::{
     svid::x509::X509Svid,
 };
 use mintmark_proto::mintmark::agent::v1::IssueX509Request;
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::error_text;
 use rustls_pki_types::CertificateDer;
 
@@ -19,7 +20,7 @@ use crate::{
     csr::KeyWithCsr,
     grpc_status::{agent_denial, is_svid_rejected},
     issuer::IssueError,
-    remote_issuer::issued_chain,
+    remote_issuer::{issued_chain, with_urgency},
     verify,
 };
 
@@ -59,14 +60,16 @@ impl AgentSvidManager {
     pub(super) async fn renew(
         &mut self,
         identity: &StoredIdentity,
+        urgency: Urgency,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let key = self.key_for_next_request(identity).await?;
         let request = IssueX509Request {
             items: Vec::new(),
             agent_csr: key.csr.clone(),
         };
-        let response = self.call(|connection| {
-            let (mut client, request) = (agent_client(connection.channel), request.clone());
+        let response = self.call(urgency, |connection| {
+            let mut client = agent_client(connection.channel);
+            let request = with_urgency(tonic::Request::new(request.clone()), urgency);
             async move { client.issue_x509(request).await }
         });
         let issued = match response.await {

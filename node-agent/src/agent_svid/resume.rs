@@ -7,6 +7,7 @@ use aws_lc_rs::digest;
 use mintmark_identity::{key_manager::SigningKey, secret::SecretBytes};
 use mintmark_proto::code;
 use mintmark_proto::mintmark::agent::v1::{GetResumeNonceRequest, IssuedX509, ResumeRequest};
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::grpc::status::describe_with_causes;
 use tonic::{Code, Status};
 
@@ -34,7 +35,9 @@ impl AgentSvidManager {
         let mut refused = None;
         // A server may have certified the next key even though its response was lost.
         for last in self.store.current_and_next_keys()? {
-            let asked = self.call(|connection| self.resume_on(connection, identity, &last, &key));
+            let asked = self.call(Urgency::Normal, |connection| {
+                self.resume_on(connection, identity, &last, &key)
+            });
             match asked.await {
                 Ok(issued) => {
                     let fresh = self
@@ -86,7 +89,7 @@ impl AgentSvidManager {
             .is_some_and(|attestor| attestor.fingerprint() != identity.evidence_fingerprint);
         let reason = if fresh_evidence {
             tracing::warn!(reason, "attesting again with a new join token");
-            match self.attest(None).await {
+            match self.attest(None, Urgency::Normal).await {
                 Err(AttemptFailure::Fatal(error)) => format!("{reason}; {error}"),
                 attested => return attested,
             }

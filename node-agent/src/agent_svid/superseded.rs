@@ -35,6 +35,21 @@ impl SupersededSvidWatch {
         }
     }
 
+    #[must_use]
+    pub fn is_rejected(&self, svid_version: u64) -> bool {
+        *self.rejected_version.borrow() == svid_version
+    }
+
+    /// Completes once servers have rejected this version.
+    pub fn wait_for_rejection(&self, svid_version: u64) -> impl Future<Output = ()> + use<> {
+        let mut rejected = self.rejected_version.clone();
+        async move {
+            if rejected.wait_for(|one| *one == svid_version).await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+
     /// Returns when to replace this SVID, if servers have rejected it.
     pub fn replacement_time(
         &mut self,

@@ -32,7 +32,7 @@ use crate::{
     metrics::Metrics,
     node_report::NodeReporter,
     pinning::PinnedTrustDomainKey,
-    remote_issuer::RemoteIssuer,
+    remote_issuer::{BackgroundSlot, RemoteIssuer},
     rotation::SvidRotation,
     server_tls::{self, ClientTls, OwnSvid},
     sync::UpdateStream,
@@ -66,6 +66,7 @@ impl AgentContext {
             cache.clone(),
             Arc::clone(&metrics),
         );
+        let background_slot = BackgroundSlot::new(cache.clone(), Arc::clone(&host.clock));
         let issuer: Arc<dyn SvidIssuer> = Arc::new(CountingIssuer {
             issuer: RemoteIssuer {
                 servers: servers.clone(),
@@ -73,6 +74,7 @@ impl AgentContext {
                 host: host.clone(),
                 audit_log_checks: audit_log_checks.clone(),
                 retry_hints: Default::default(),
+                background_slot: background_slot.clone(),
             },
             metrics: Arc::clone(&metrics),
         });
@@ -104,6 +106,7 @@ impl AgentContext {
             server_refusal: CurrentServerRefusal::default(),
             servers,
             connected: watch::Sender::new(false),
+            background_slot,
             metrics,
             started_at: host.clock.now(),
             audit_log_checks,
@@ -199,7 +202,8 @@ impl AgentContext {
             last_svid_version: shown,
             superseded_svid_watch: SupersededSvidWatch::new(superseded),
             recertified_serial: None,
-            shed_attempts: 0,
+            background_slot: self.background_slot.clone(),
+            connected: self.connected.subscribe(),
             post_quantum: PostQuantumSwitch::new(config, &trust),
             audit_log_checks: self.audit_log_checks.clone(),
             metrics: Arc::clone(&self.metrics),

@@ -82,10 +82,10 @@ async fn challenges_are_answered_until_there_is_an_svid() {
         let channel = create_channel(Arc::clone(&host.network), target, ChannelOptions::default());
         let key = KeyWithCsr::generate(KeyAlgorithm::EcP256, None).unwrap();
         let payload = collect_evidence(&attestor).await.unwrap();
-        let chain = attest(&attestor, &payload, channel.clone(), &key).await;
+        let chain = attest(&attestor, &payload, channel.clone(), &key, Urgency::Normal).await;
         assert_eq!(chain.unwrap(), [[rounds]]);
         if rounds > 0 {
-            let stalled = attest(&Stalled("tpm"), &payload, channel, &key).await;
+            let stalled = attest(&Stalled("tpm"), &payload, channel, &key, Urgency::Normal).await;
             assert!(stalled.unwrap_err().message().contains("the TPM did not"));
         }
     }

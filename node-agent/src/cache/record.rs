@@ -20,6 +20,7 @@ use prost::Message;
 
 use super::{
     entries::CachedEntry,
+    renewal_urgency::TaintSchedule,
     state::{AgentState, CachedSvid, CertificateInputs, ServerPosition, TrustDomainDefaults},
 };
 
@@ -428,9 +429,9 @@ impl StateMetadataRecord {
             has_claims: true,
             jwt_issuer: state.defaults.jwt_issuer.clone(),
             taint_spreads: state
-                .taint_spreads
+                .taint_schedules
                 .iter()
-                .map(|(id, spread)| (id.clone(), spread.as_secs()))
+                .map(|(id, one)| (id.clone(), one.spread.as_secs()))
                 .collect(),
         }
     }
@@ -453,9 +454,9 @@ impl StateMetadataRecord {
                 .collect(),
         );
         let spreads = self.taint_spreads.into_iter();
-        state.taint_spreads = Arc::new(
+        state.taint_schedules = Arc::new(
             spreads
-                .map(|(id, seconds)| (id, Duration::from_secs(seconds)))
+                .map(|(id, seconds)| (id, TaintSchedule::spread_over(Duration::from_secs(seconds))))
                 .collect(),
         );
         state.defaults = TrustDomainDefaults {

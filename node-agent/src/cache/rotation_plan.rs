@@ -33,7 +33,7 @@ mod selection;
 /// longer, because a polling workload must poll again before its SVID expires.
 pub const IN_USE_PERIOD_MIN: Duration = Duration::from_secs(3_600);
 /// Window over which SVIDs of a newly tainted authority are renewed, to avoid a thundering herd. It is short because
-/// the authority may be compromised. Servers specify a longer one for a large fleet, and zero in an agent's turn.
+/// the authority may be compromised. Servers specify a longer one for a large fleet.
 pub const TAINT_RENEWAL_WINDOW: Duration = Duration::from_secs(10);
 /// Initial backoff after a failed attempt.
 pub const RETRY_WAIT_FIRST: Duration = Duration::from_millis(500);
@@ -81,6 +81,8 @@ pub struct RotationPlanInputs<'a> {
     pub progress: &'a IssuanceProgress,
     /// Maximum number of SVIDs that the plan may request. The rest stay queued for the next plan.
     pub requests_max: usize,
+    /// The same for renewals that can wait, which are counted separately.
+    pub background_max: usize,
     pub now: Timestamp,
 }
 
@@ -114,13 +116,15 @@ pub enum RotationAction {
     Issue { entry: EntryId },
     /// Request a replacement, and keep the current SVID in the meantime.
     Renew { entry: EntryId, why: RenewReason },
+    /// The same, for a replacement that can wait for spare capacity.
+    RenewInBackground { entry: EntryId, why: RenewReason },
 }
 
 /// The actions to take now, and the deadline for the next plan.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct RotationPlan {
     /// The actions in priority order: drops, SVIDs that a workload is waiting for, renewals sorted by expiry, and
-    /// prefetches. Requests for RSA SVIDs follow all others, in the same order.
+    /// prefetches. Requests for RSA SVIDs follow in the same order, and background renewals come last.
     pub actions: Vec<RotationAction>,
     /// New values for [`CachedEntry::in_use_until`], to be stored before the next plan.
     pub uses: Vec<(EntryId, Timestamp)>,
@@ -132,7 +136,7 @@ pub struct RotationPlan {
 
 /// The order in which due SVIDs are requested.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Urgency {
+enum RequestOrder {
     /// A workload is waiting.
     Requested,
     /// A renewal, ordered by the expiry of the current SVID.
@@ -153,9 +157,11 @@ pub struct RotationPlanner {
     selection: Selection,
     /// The time at which each entry must be re-evaluated even if nothing else changes.
     timers: EntryQueue<Timestamp>,
-    due: EntryQueue<Urgency>,
+    due: EntryQueue<RequestOrder>,
     /// A separate queue, so that a backlog of RSA keys delays no other entry.
-    due_rsa: EntryQueue<Urgency>,
+    due_rsa: EntryQueue<RequestOrder>,
+    /// Due renewals that can wait, by the time at which they no longer can.
+    background: EntryQueue<(Timestamp, RenewReason)>,
 }
 
 impl RotationPlanner {
@@ -171,6 +177,7 @@ impl RotationPlanner {
             timers: EntryQueue::default(),
             due: EntryQueue::default(),
             due_rsa: EntryQueue::default(),
+            background: EntryQueue::default(),
         }
     }
 
@@ -226,12 +233,17 @@ impl RotationPlanner {
             .due
             .iter()
             .chain(self.due_rsa.iter().take(RSA_REQUESTS_MAX));
-        for (urgency, entry) in due.take(inputs.requests_max).cloned() {
+        for (order, entry) in due.take(inputs.requests_max).cloned() {
             self.dirty.insert(entry.clone());
-            plan.actions.push(match urgency {
-                Urgency::Renewal(_, why) => RotationAction::Renew { entry, why },
-                Urgency::Requested | Urgency::Prefetch => RotationAction::Issue { entry },
+            plan.actions.push(match order {
+                RequestOrder::Renewal(_, why) => RotationAction::Renew { entry, why },
+                RequestOrder::Requested | RequestOrder::Prefetch => RotationAction::Issue { entry },
             });
+        }
+        for ((_, why), entry) in self.background.iter().take(inputs.background_max).cloned() {
+            self.dirty.insert(entry.clone());
+            plan.actions
+                .push(RotationAction::RenewInBackground { entry, why });
         }
         let next_timer = self.timers.iter().next().map(|(at, _)| *at);
         plan.wake_at = next_timer.into_iter().chain(entries.next_expiry(now)).min();
@@ -253,7 +265,7 @@ impl RotationPlanner {
             dirty.extend(all());
         }
         if before.tainted_authorities != state.tainted_authorities
-            || before.taint_spreads != state.taint_spreads
+            || before.taint_schedules != state.taint_schedules
         {
             dirty.extend(state.svids.keys().cloned());
         }
@@ -316,7 +328,7 @@ impl RotationPlanner {
     ) -> Option<(Timestamp, DropReason)> {
         let (held, svid) = (served_entry(id, inputs), valid_svid(id, inputs));
         let (rank, selected) = (self.selection.rank(id), self.selection.is_selected(id));
-        let mut urgency = None;
+        let mut order = None;
         let mut timers = vec![rank.and_then(Rank::ends_at)];
         if let Some((held, rank)) = held.zip(rank).filter(|_| selected) {
             // An SVID is still valid at `not_after` itself.
@@ -327,14 +339,20 @@ impl RotationPlanner {
             } else if !inputs.progress.in_flight.contains(id) {
                 let (at, next) = next_request(inputs, held, svid, rank);
                 timers.push(Some(at));
-                urgency = (at <= inputs.now).then_some(next);
+                order = (at <= inputs.now).then_some(next);
             }
+        }
+        let background = order.and_then(|order| background_order(id, order, inputs));
+        self.background.set(id, background);
+        if let Some((escalates_at, _)) = background {
+            timers.push(Some(escalates_at));
+            order = None;
         }
         let timer = timers.into_iter().flatten().filter(|at| *at > inputs.now);
         self.timers.set(id, timer.min());
         let is_rsa = held.is_some_and(|held| held.entry.key_type == KeyType::Rsa2048);
-        self.due.set(id, urgency.filter(|_| !is_rsa));
-        self.due_rsa.set(id, urgency.filter(|_| is_rsa));
+        self.due.set(id, order.filter(|_| !is_rsa));
+        self.due_rsa.set(id, order.filter(|_| is_rsa));
         let not_after = inputs.state.svids.get(id)?.validity.not_after;
         let why = match (svid, held) {
             (None, _) => DropReason::Expired,
@@ -344,6 +362,22 @@ impl RotationPlanner {
         };
         Some((not_after, why))
     }
+}
+
+/// Returns a due request's place in the background queue, or `None` if it cannot wait.
+fn background_order(
+    id: &EntryId,
+    order: RequestOrder,
+    inputs: &RotationPlanInputs<'_>,
+) -> Option<(Timestamp, RenewReason)> {
+    let RequestOrder::Renewal(_, why @ (RenewReason::Due | RenewReason::AuthorityTainted)) = order
+    else {
+        return None;
+    };
+    Some((
+        inputs.state.entry_urgency(id, inputs.now)?.escalates_at?,
+        why,
+    ))
 }
 
 fn served_entry<'a>(id: &EntryId, inputs: &RotationPlanInputs<'a>) -> Option<&'a CachedEntry> {
@@ -367,16 +401,16 @@ fn next_request(
     held: &CachedEntry,
     svid: Option<&CachedSvid>,
     rank: Rank,
-) -> (Timestamp, Urgency) {
-    let (due, urgency) = match svid {
+) -> (Timestamp, RequestOrder) {
+    let (due, order) = match svid {
         Some(svid) => {
             let (due, why) = next_renewal(inputs, held, svid);
-            (due, Urgency::Renewal(svid.validity.not_after, why))
+            (due, RequestOrder::Renewal(svid.validity.not_after, why))
         }
-        None if rank == Rank::Streamed => (inputs.now, Urgency::Requested),
-        None => (inputs.now, Urgency::Prefetch),
+        None if rank == Rank::Streamed => (inputs.now, RequestOrder::Requested),
+        None => (inputs.now, RequestOrder::Prefetch),
     };
-    (due.max(not_before(inputs, held, svid.is_some())), urgency)
+    (due.max(not_before(inputs, held, svid.is_some())), order)
 }
 
 /// Treats a timestamp in the future, recorded while the clock was ahead, as already due.

@@ -24,20 +24,16 @@ use mintmark_identity::{
     validity::Validity,
 };
 
-use mintmark_runtime::backoff::random_fraction;
-
 use super::{
     change_log::ChangeLog,
     entries::{CachedEntries, CachedEntry},
-    rotation_plan::TAINT_RENEWAL_WINDOW,
+    renewal_urgency::TaintSchedule,
     svids::CachedSvids,
 };
 
 /// Number of keys to remember after they are removed from the bundle. By the time a key is forgotten, all of its tokens
 /// have expired.
 const REMOVED_KEYS_MAX: usize = 64;
-/// The rate at which busy servers are assumed to renew the SVIDs of one agent.
-const RENEWALS_PER_SECOND_MIN: u64 = 150;
 
 /// A position in the trust domain's history. Positions are ordered by epoch first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -166,7 +162,8 @@ pub struct ServerUpdate {
     pub removed_bundles: Vec<TrustDomain>,
     pub tainted_authorities: BTreeSet<String>,
     /// Renewal windows for the SVIDs of some tainted authorities.
-    pub taint_spreads: BTreeMap<String, Duration>,
+    pub taint_schedules: BTreeMap<String, TaintSchedule>,
+    pub server_parks_requests: bool,
     /// See [`AgentState::statement_spread`].
     pub statement_spread: Duration,
     /// Set if the defaults have changed.
@@ -218,7 +215,9 @@ pub struct AgentState {
     /// Tainted authorities, and when the agent learned of each.
     pub tainted_authorities: Arc<BTreeMap<String, Timestamp>>,
     /// Renewal windows for the SVIDs of some tainted authorities.
-    pub taint_spreads: Arc<BTreeMap<String, Duration>>,
+    pub taint_schedules: Arc<BTreeMap<String, TaintSchedule>>,
+    /// Whether the server knows background requests. Release 0.6 would give them normal priority. Not persisted.
+    pub server_parks_requests: bool,
     /// This agent's place in all renewal windows. All its SVIDs share it, so that they are renewed in one batch.
     pub node_jitter_seed: u64,
     /// The period over which the server wants its agents to fetch the statement for a new bundle. Not persisted.
@@ -306,7 +305,8 @@ impl AgentState {
             cluster_authorities: None,
             bundle_sequence: 0,
             tainted_authorities: Arc::default(),
-            taint_spreads: Arc::default(),
+            taint_schedules: Arc::default(),
+            server_parks_requests: false,
             node_jitter_seed: u64::MAX / 2,
             statement_spread: Duration::ZERO,
             defaults: TrustDomainDefaults::default(),
@@ -343,22 +343,6 @@ impl AgentState {
     pub fn is_jwt_authority_withdrawn(&self, jwt_authority: &str) -> bool {
         self.tainted_authorities.contains_key(jwt_authority)
             || self.left_keys.iter().any(|kid| kid == jwt_authority)
-    }
-
-    /// Returns when to replace an SVID signed by this authority, or `None` if it is not tainted.
-    #[must_use]
-    pub fn taint_replacement_time(&self, authority_id: &str) -> Option<Timestamp> {
-        let since = self.tainted_authorities.get(authority_id)?;
-        let spread = self.taint_spreads.get(authority_id);
-        let spread = spread.copied().unwrap_or(TAINT_RENEWAL_WINDOW);
-        let spread = spread.saturating_sub(self.time_to_renew_all());
-        Some(since.saturating_add(random_fraction(spread, self.node_jitter_seed)))
-    }
-
-    /// Returns how long the renewal of all cached SVIDs may take on busy servers, in whole seconds.
-    #[must_use]
-    pub fn time_to_renew_all(&self) -> Duration {
-        Duration::from_secs(self.svids.len() as u64 / RENEWALS_PER_SECOND_MIN)
     }
 
     /// Returns true if no cached workload SVID was signed by a tainted authority.
@@ -495,8 +479,8 @@ impl AgentState {
         }
         self.change_entries(&mut update, now);
         // Set this before the taint itself, because other tasks wake up as soon as the taint changes.
-        if *self.taint_spreads != update.taint_spreads {
-            self.taint_spreads = Arc::new(update.taint_spreads);
+        if *self.taint_schedules != update.taint_schedules {
+            self.taint_schedules = Arc::new(update.taint_schedules);
         }
         self.change_tainted(update.tainted_authorities, now);
         if let Some(defaults) = update.defaults {
@@ -512,6 +496,7 @@ impl AgentState {
         }
         self.position = Some(update.position);
         self.history_fingerprint = update.history_fingerprint;
+        self.server_parks_requests = update.server_parks_requests;
         self.statement_spread = update.statement_spread;
         self.last_update_at = Some(now);
         self.is_confirmed = true;

@@ -38,6 +38,7 @@ fn one_new_entry_among_many_is_all_that_planner_lookup_and_cache_file_visit() {
         planner.plan(&RotationPlanInputs {
             state: &cache.current(),
             progress: &progress,
+            background_max: usize::MAX,
             requests_max,
             now: at_second(101),
         })

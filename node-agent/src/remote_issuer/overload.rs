@@ -1,29 +1,16 @@
-//! Agent-side load shedding. Determines the urgency of a request, and when requests may be sent again after a server
-//! has shed load.
+//! Tracks when requests may be sent again after a server has shed load.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mintmark_identity::{clock::Timestamp, validity::Validity};
 use mintmark_proto::urgency::Urgency;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::{grpc_status::overload_delay, issuer::IssueError};
-
-/// Returns the urgency of renewing an SVID with this validity period. Renewal starts before the halfway point, so if an
-/// SVID is in its last quarter, renewal has been failing for a while.
-#[must_use]
-pub fn renewal_urgency(validity: Validity, is_tainted: bool, now: Timestamp) -> Urgency {
-    let ttl = validity.not_after.since(validity.issue_time());
-    if validity.remaining(now) <= ttl / 4 {
-        Urgency::Expiring
-    } else if is_tainted {
-        Urgency::Normal
-    } else {
-        Urgency::Deferrable
-    }
-}
+use crate::{
+    grpc_status::{background_overload_delay, overload_delay},
+    issuer::IssueError,
+};
 
 /// The active retry hints, tracked per urgency so that a shed routine renewal does not delay an urgent renewal. Clones
 /// share state.
@@ -33,7 +20,11 @@ pub struct RetryHints(Arc<Mutex<BTreeMap<Urgency, (Instant, IssueError)>>>);
 impl RetryHints {
     /// Records the retry hint of a failed call if the server shed it. `error` is the error to return to callers.
     pub(super) fn record(&self, urgency: Urgency, status: &Status, error: &IssueError) {
-        if let Some(delay) = overload_delay(status) {
+        let hint = match urgency {
+            Urgency::Background => background_overload_delay(status),
+            _ => overload_delay(status),
+        };
+        if let Some(delay) = hint {
             let until = Instant::now() + delay;
             self.lock().insert(urgency, (until, error.clone()));
         }
@@ -69,23 +60,6 @@ mod tests {
 
     use super::*;
     use crate::grpc_status::tests::overloaded;
-
-    #[test]
-    fn a_renewal_becomes_urgent_in_the_last_quarter_of_the_lifetime() {
-        let at = Timestamp::from_unix_secs;
-        let validity = Validity::issued_at(at(1_000), Duration::from_secs(400));
-        for (now, is_tainted, expected) in [
-            (1_180, false, Urgency::Deferrable),
-            (1_299, false, Urgency::Deferrable),
-            (1_010, true, Urgency::Normal),
-            (1_300, false, Urgency::Expiring),
-            (1_300, true, Urgency::Expiring),
-            (1_500, false, Urgency::Expiring),
-        ] {
-            let urgency = renewal_urgency(validity, is_tainted, at(now));
-            assert_eq!(urgency, expected, "{now}");
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_hint_delays_only_requests_of_the_urgency_that_was_shed() {

@@ -1,7 +1,6 @@
 //! Decides which saved positions a stream acknowledges, because each message wakes its server.
 //!
-//! An update that only advances the position or starts a renewal turn needs no acknowledgement, unless the agent is
-//! waiting for a turn: only an acknowledgement queues it again after its turn has timed out.
+//! An update that only advances the position or changes the schedule of a taint needs no acknowledgement.
 
 use mintmark_proto::mintmark::agent::v1::{self as pb, agent_message::Acknowledge};
 
@@ -12,7 +11,6 @@ pub(super) struct AcknowledgementFilter {
     /// The position of the last update that needs an acknowledgement.
     required: Option<ServerPosition>,
     tainted_authorities: Vec<String>,
-    has_turn: bool,
     sent: Option<Acknowledge>,
 }
 
@@ -22,7 +20,6 @@ impl AcknowledgementFilter {
         Self {
             required: applied,
             tainted_authorities,
-            has_turn: false,
             sent: None,
         }
     }
@@ -43,20 +40,14 @@ impl AcknowledgementFilter {
         }
         self.tainted_authorities
             .clone_from(&update.tainted_authorities);
-        self.has_turn = update
-            .taint_spreads
-            .iter()
-            .all(|spread| spread.seconds == 0);
     }
 
     /// Returns true if the message must be sent, and then records it as sent.
     pub(super) fn admit(&mut self, next: Acknowledge) -> bool {
-        let wants_turn = !next.holds_nothing_tainted && !self.has_turn;
         let is_needed = self.sent.is_none_or(|sent| {
             sent.bundle_sequence != next.bundle_sequence
                 || sent.holds_nothing_tainted != next.holds_nothing_tainted
                 || sent.position.as_ref().map(from_wire) < self.required
-                || (wants_turn && sent.position != next.position)
         });
         if is_needed {
             self.sent = Some(next);
@@ -86,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taint_and_the_end_of_its_renewals_are_acknowledged_but_not_the_turn() {
+    fn only_a_taint_and_the_end_of_its_renewals_are_acknowledged() {
         let mut filter = AcknowledgementFilter::new(None, Vec::new());
         assert!(filter.admit(saved(1, true)));
         filter.record_update(&update(2, "old"));
@@ -99,22 +90,6 @@ mod tests {
             filter.admit(saved(4, true)),
             "the revocation waits for this position"
         );
-    }
-
-    #[test]
-    fn an_agent_whose_turn_timed_out_asks_for_another() {
-        let mut filter = AcknowledgementFilter::new(None, Vec::new());
-        let sent = [(1, 600), (2, 0), (3, 600)].map(|(index, seconds)| {
-            filter.record_update(&pb::Update {
-                taint_spreads: vec![pb::TaintSpread {
-                    authority_id: "old".to_owned(),
-                    seconds,
-                }],
-                ..update(index, "old")
-            });
-            filter.admit(saved(index, false))
-        });
-        assert_eq!(sent, [true, false, true]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use mintmark_identity::{
 use mintmark_proto::mintmark::{agent::v1 as pb, state::v1::PqMode};
 
 use crate::{
+    cache::renewal_urgency::TaintSchedule,
     cache::state::{BundleChange, NodeAliases, ServerPosition, ServerUpdate, TrustDomainDefaults},
     code,
 };
@@ -28,13 +29,17 @@ pub enum ConvertError {
 /// Upper limit on the renewal window of a tainted authority's SVIDs.
 const TAINT_SPREAD_MAX: Duration = Duration::from_secs(24 * 3600);
 
-fn taint_spreads(wire: Vec<pb::TaintSpread>) -> BTreeMap<String, Duration> {
+fn taint_schedules(wire: Vec<pb::TaintSpread>) -> BTreeMap<String, TaintSchedule> {
     wire.into_iter()
         .map(|one| {
-            (
-                one.authority_id,
-                Duration::from_secs(one.seconds).min(TAINT_SPREAD_MAX),
-            )
+            let schedule = TaintSchedule {
+                spread: Duration::from_secs(one.seconds).min(TAINT_SPREAD_MAX),
+                background_delay: one
+                    .background_delay_ms
+                    .map(|ms| Duration::from_millis(ms.into())),
+                is_routine: one.routine,
+            };
+            (one.authority_id, schedule)
         })
         .collect()
 }
@@ -56,7 +61,8 @@ pub fn parse_update(
         history_fingerprint: wire.history_fingerprint,
         complete: wire.complete,
         tainted_authorities: wire.tainted_authorities.into_iter().collect(),
-        taint_spreads: taint_spreads(wire.taint_spreads),
+        server_parks_requests: wire.parks_requests,
+        taint_schedules: taint_schedules(wire.taint_spreads),
         statement_spread: Duration::from_millis(wire.statement_spread_ms.into()),
         defaults: wire.defaults.map(defaults),
         node: wire.node.map(|node| NodeAliases {

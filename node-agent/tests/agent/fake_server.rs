@@ -36,6 +36,7 @@ use mintmark_identity::{
     validity::Validity,
 };
 use mintmark_proto::mintmark::secrets::v1::secrets_server::SecretsServer;
+use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_proto::{
     google::rpc::{ErrorInfo, Status as RpcStatus},
     mintmark::agent::v1::{
@@ -95,6 +96,8 @@ pub struct Inner {
     pub stream_error: Option<Status>,
     /// Whether an agent that renews its own SVID gets no answer.
     pub is_silent_to_renewals: bool,
+    /// The urgency of each X.509 request, and its number of workload SVIDs.
+    pub x509_requests: Vec<(Urgency, usize)>,
     /// The bundle before the last rotation, and how many statements still tell of it.
     pub outdated: Option<Bundle>,
     pub outdated_statements: usize,
@@ -256,6 +259,7 @@ impl World {
             acknowledged: Vec::new(),
             resumed_from: Vec::new(),
             is_silent_to_renewals: false,
+            x509_requests: Vec::new(),
             outdated: None,
             outdated_statements: 0,
             authority: Arc::new(Authority::new(now, hybrid)),
@@ -915,6 +919,13 @@ impl agent_server::Agent for Service {
     ) -> Result<Response<pb::IssueX509Response>, Status> {
         let caller = self.caller(request.extensions())?;
         self.world.issue_calls.fetch_add(1, Ordering::SeqCst);
+        let header = request.metadata().get(URGENCY_HEADER);
+        let urgency = Urgency::from_header(header.map(|value| value.as_bytes()));
+        self.world.with(|inner| {
+            inner
+                .x509_requests
+                .push((urgency, request.get_ref().items.len()))
+        });
         let request = request.into_inner();
         if !request.agent_csr.is_empty() {
             if self.world.with(|inner| inner.is_silent_to_renewals) {

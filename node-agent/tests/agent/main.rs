@@ -19,6 +19,7 @@
 mod addresses;
 mod attestation;
 mod attestor_outages;
+mod background;
 mod broker;
 mod broker_api;
 mod broker_endpoint;

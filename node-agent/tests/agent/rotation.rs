@@ -244,7 +244,7 @@ async fn an_answer_that_comes_after_the_entry_was_taken_back_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_its_turn_an_agent_renews_its_workloads_in_one_call_and_then_itself() {
+async fn an_agent_follows_the_spread_and_turns_of_an_older_server() {
     let bed = Bed::new().await;
     bed.world.put_entry(entry("a", "/a"));
     bed.world.put_entry(entry("b", "/b"));
@@ -254,27 +254,22 @@ async fn in_its_turn_an_agent_renews_its_workloads_in_one_call_and_then_itself()
     bed.world.rotate_authority(true);
     bed.world.with(|inner| inner.tainted.insert(old.clone()));
     bed.world.issue_calls.store(0, Ordering::SeqCst);
-    bed.world.gate.send_replace(false);
     let calls = || bed.world.issue_calls.load(Ordering::SeqCst);
-    for (seconds, expected) in [(86_400, 0), (0, 1)] {
+    for (seconds, expected) in [(86_400, 0), (0, 2)] {
         bed.world.with(|inner| inner.acknowledged.clear());
         let authority_id = old.clone();
         bed.world.push(pb::Update {
             taint_spreads: vec![pb::TaintSpread {
                 authority_id,
                 seconds,
+                ..pb::TaintSpread::default()
             }],
             ..pb::Update::default()
         });
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert_eq!(calls(), expected);
     }
-    let acknowledgements = bed.world.with(|inner| inner.acknowledged.len());
-    assert_eq!(acknowledgements, 0, "the start of a turn needs none");
-    bed.world.gate.send_replace(true);
-    tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(agent.state().is_free_of_tainted_svids());
-    assert_eq!(calls(), 2);
     wait_world(&bed.world, |inner| !inner.acknowledged.is_empty()).await;
     assert!(
         bed.world

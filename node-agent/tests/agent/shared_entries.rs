@@ -139,14 +139,16 @@ async fn routine_renewals_that_the_server_holds_back_do_not_delay_a_first_svid()
     }
     wait_state(&agent, |state| state.svids.len() == 4).await;
     bed.world.gate.send_replace(false);
-    let mut count = bed.world.issue_calls.load(Ordering::SeqCst);
+    // They get only half of the batches.
+    let count = bed.world.issue_calls.load(Ordering::SeqCst) + 2;
     for name in routine {
         let mut changed = entry(name, "/routine");
         changed.dns_names = vec!["routine.test".to_owned()];
         bed.world.put_entry(changed);
-        count += 1;
-        within(calls(count)).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    within(calls(count)).await;
+    assert_eq!(bed.world.issue_calls.load(Ordering::SeqCst), count);
     bed.world.put_entry(entry("new", "/new"));
     // Shorter than the deadline of the calls that are held back.
     let sent = tokio::time::timeout(PATIENCE / 2, calls(count + 1)).await;

@@ -150,7 +150,7 @@ pub mod agent_message {
         /// True if, at this position, the agent holds no SVID signed by a tainted authority, including its own SVID.
         #[prost(bool, tag = "3")]
         pub holds_nothing_tainted: bool,
-        /// cached workload X.509-SVIDs; 0 from agents of release 0.4
+        /// cached workload X.509-SVIDs, for servers of releases 0.5 and 0.6
         #[prost(uint32, tag = "4")]
         pub svid_count: u32,
     }
@@ -279,6 +279,9 @@ pub struct Update {
     /// the period over which agents fetch the Statement for a new bundle
     #[prost(uint32, tag = "18")]
     pub statement_spread_ms: u32,
+    /// the server knows the urgency `background`; release 0.6 does not
+    #[prost(bool, tag = "19")]
+    pub parks_requests: bool,
     /// those that the agent lacks
     #[prost(message, repeated, tag = "30")]
     pub key_revocations: ::prost::alloc::vec::Vec<
@@ -304,14 +307,20 @@ pub struct Node {
     #[prost(bool, tag = "3")]
     pub replaced: bool,
 }
-/// The period over which agents spread the renewal of SVIDs signed by a tainted authority. It is 0 when it is this
-/// agent's turn to renew them.
+/// When agents renew the SVIDs signed by a tainted authority.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TaintSpread {
     #[prost(string, tag = "1")]
     pub authority_id: ::prost::alloc::string::String,
+    /// The period over which agents spread their renewals. Servers of releases 0.5 and 0.6 send 0 in an agent's turn.
     #[prost(uint64, tag = "2")]
     pub seconds: u64,
+    /// If set, the agent requests the renewals in the background after this delay, and they are urgent by the period's end.
+    #[prost(uint32, optional, tag = "3")]
+    pub background_delay_ms: ::core::option::Option<u32>,
+    /// the revocation waits for background requests, so they never become urgent
+    #[prost(bool, tag = "4")]
+    pub routine: bool,
 }
 /// A trust bundle. For the local trust domain, `document` has the same form as in a Statement.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

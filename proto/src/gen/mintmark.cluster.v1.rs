@@ -1028,6 +1028,12 @@ pub mod replacement {
         /// this phase is taking much longer than in a healthy cluster
         #[prost(bool, tag = "11")]
         pub stalled: bool,
+        /// renewals are queued at busy servers
+        #[prost(bool, tag = "12")]
+        pub awaits_capacity: bool,
+        /// at the rate so far, busy servers will not serve these before a fixed deadline
+        #[prost(uint64, tag = "13")]
+        pub agents_at_risk: u64,
     }
     #[derive(
         Clone,

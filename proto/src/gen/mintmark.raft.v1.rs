@@ -1128,6 +1128,9 @@ pub mod acknowledge_bundle {
         /// since format 8: as in AttestedNode
         #[prost(bool, tag = "320")]
         pub post_quantum: bool,
+        /// Since format 10. If set, reports only that the agent still holds tainted SVIDs, and that its server has a backlog.
+        #[prost(bool, tag = "8")]
+        pub awaits_capacity: bool,
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

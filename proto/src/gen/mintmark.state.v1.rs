@@ -391,6 +391,16 @@ pub struct Authority {
     #[prost(bytes = "vec", tag = "204")]
     pub post_quantum_certificate: ::prost::alloc::vec::Vec<u8>,
 }
+/// How the agents' renewals have proceeded since an X.509 authority was last tainted. A time of 0 means never.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewalProgress {
+    /// when an agent last reported that it had finished
+    #[prost(int64, tag = "1")]
+    pub completed_at_ms: i64,
+    /// when an unfinished agent was last connected to a server with a backlog
+    #[prost(int64, tag = "2")]
+    pub backlog_at_ms: i64,
+}
 /// The key of the next X.509 authority, while an offline CA signs its CSR.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuthorityRequest {
@@ -1094,6 +1104,9 @@ pub struct Snapshot {
     /// since format 9: SHA-256 of each authority's SPKI, oldest first
     #[prost(bytes = "vec", repeated, tag = "201")]
     pub pruned_revoked_keys: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// since format 10
+    #[prost(message, optional, tag = "202")]
+    pub renewal_progress: ::core::option::Option<RenewalProgress>,
     /// since format 7
     #[prost(message, repeated, tag = "230")]
     pub svid_prefixes: ::prost::alloc::vec::Vec<SvidPrefix>,

@@ -15,7 +15,7 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Apply, Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::{
     FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_POST_QUANTUM, FORMAT_RELEASE_0_3,
-    FORMAT_TOKENLESS_JOINS,
+    FORMAT_RENEWAL_PROGRESS, FORMAT_TOKENLESS_JOINS,
 };
 
 pub(super) fn attestation_format(body: &AttestNode) -> u32 {
@@ -116,7 +116,7 @@ impl ReplicatedCommand for EvictAgent {
 }
 
 impl ReplicatedCommand for AcknowledgeBundle {
-    const APPLY: Apply<Self> = |state, _, body| state.acknowledge_bundle(body);
+    const APPLY: Apply<Self> = |state, context, body| state.acknowledge_bundle(body, context.now);
 
     fn rules(&self) -> Rules<'_> {
         let senders = match self.acknowledgements.as_slice() {
@@ -142,6 +142,9 @@ impl ReplicatedCommand for AcknowledgeBundle {
 }
 
 fn acknowledgement_format(item: &Acknowledgement) -> u32 {
+    if item.awaits_capacity {
+        return FORMAT_RENEWAL_PROGRESS;
+    }
     if item.post_quantum {
         return FORMAT_POST_QUANTUM;
     }

@@ -136,6 +136,7 @@ fn event_times(snapshot: &mut Snapshot) -> Vec<&mut i64> {
     collect!(snapshot.foreign_authorities => published_at_ms);
     collect!(snapshot.authority_request => created_at_ms);
     collect!(snapshot.replacement => started_at_ms, ended_at_ms);
+    collect!(snapshot.renewal_progress => completed_at_ms, backlog_at_ms);
     collect!(snapshot.compromise_response => safe_since_ms);
     collect!(snapshot.audit_storage => archived_at_ms);
     collect!(snapshot.operators => signed_in_at_ms);

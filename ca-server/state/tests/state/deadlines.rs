@@ -1,18 +1,20 @@
-//! Rotations and the response to a compromise, while nodes are offline.
+//! Rotations and the response to a compromise, while nodes are offline or servers are busy.
 
 use std::collections::BTreeSet;
 
+use mintmark_proto::mintmark::raft::v1::acknowledge_bundle::Acknowledgement;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    AdmitServer, ChangeSettings, RaiseFormat, RecordBundlePoll, Refusal, RemoveServer,
-    ReplaceAuthorities, RetireAuthority,
+    AcknowledgeBundle, AdmitServer, ChangeSettings, RaiseFormat, RecordBundlePoll, Refusal,
+    RemoveServer, ReplaceAuthorities, RetireAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, Settings};
 use mintmark_queries::compromise::{is_distrusted, stranded_agents, unfinished_response};
+use mintmark_queries::renewal_pace::is_routine_taint;
 use mintmark_queries::replacement_progress::replacement_progress;
 use mintmark_queries::rotation::{RotationStep, due_steps};
 use mintmark_state::testing::*;
-use mintmark_state::{FORMAT_GUARDS, FORMAT_ROTATION_DEADLINES, State};
+use mintmark_state::{FORMAT_GUARDS, FORMAT_RENEWAL_PROGRESS, FORMAT_ROTATION_DEADLINES, State};
 
 use crate::replacement::{progress_of, replaced_everything, take};
 
@@ -239,4 +241,109 @@ fn a_late_activation_shortens_the_wait_for_renewals_by_at_most_half() {
         let took = run(&mut cluster, never_renews, 200).unwrap();
         assert!(took.abs_diff(expected) <= 5, "{took}");
     }
+}
+
+fn awaits_capacity(_: &TestCluster) -> Body {
+    Body::AcknowledgeBundle(AcknowledgeBundle {
+        acknowledgements: vec![Acknowledgement {
+            agent_id: spiffe_id_text(ONLINE),
+            awaits_capacity: true,
+            ..Acknowledgement::default()
+        }],
+    })
+}
+
+/// Returns a cluster whose old authority has just been tainted, with these agents besides [`ONLINE`].
+fn tainted_by(start: Body, others: &[String]) -> TestCluster {
+    let mut cluster = fleet(FORMAT_RENEWAL_PROGRESS, 0);
+    for path in others {
+        cluster.join(path, &["node:other"]);
+    }
+    cluster.accept(local_actor(), start);
+    for _ in 0..5 {
+        for path in others {
+            cluster.accept(
+                server_actor(1),
+                acknowledge(path, cluster.state.bundle_sequence()),
+            );
+        }
+        run(&mut cluster, never_renews, 1);
+    }
+    assert!(cluster.state.authority("x0").unwrap().tainted);
+    cluster
+}
+
+fn other_agents() -> Vec<String> {
+    Vec::from_iter((0..9).map(|number| format!("/spire/agent/test/other-{number}")))
+}
+
+#[test]
+fn a_rotation_waits_for_busy_servers_and_then_one_deadline_for_a_stuck_agent() {
+    let mut cluster = tainted_by(rotate(0, false), &[]);
+    assert_eq!(run(&mut cluster, awaits_capacity, 600), None);
+    let part = progress_of(&cluster).remove(0);
+    assert!(part.awaits_capacity && part.is_stalled && part.agents_at_risk == 0);
+    cluster.state = State::decode(&cluster.state.encode()).unwrap();
+    let took = run(&mut cluster, never_renews, 130).unwrap();
+    assert!(took >= 120, "{took}");
+}
+
+#[test]
+fn each_agent_that_finishes_restarts_the_deadline_only_once() {
+    let others = other_agents();
+    let mut cluster = tainted_by(rotate(20, false), &others);
+    for path in others.iter().skip(1) {
+        assert_eq!(run(&mut cluster, renews, 20), None);
+        cluster.accept(server_actor(1), replaced_everything(&cluster, path));
+    }
+    // Neither a finished agent nor a new one counts.
+    assert_eq!(run(&mut cluster, renews, 10), None);
+    let newcomer = "/spire/agent/test/new";
+    cluster.accept(
+        unidentified_actor(),
+        Body::AttestNode(cluster.attest(newcomer, &["node:new"], "key")),
+    );
+    cluster.accept(server_actor(1), replaced_everything(&cluster, newcomer));
+    assert!(run(&mut cluster, awaits_capacity, 18).is_some());
+}
+
+#[test]
+fn a_compromise_keeps_its_deadline_and_reports_whether_busy_servers_will_meet_it() {
+    let others = other_agents();
+    for (finished, at_risk) in [(1, 7), (5, 0)] {
+        let mut cluster = tainted_by(compromise(), &others);
+        for path in others.iter().take(finished) {
+            cluster.accept(server_actor(1), replaced_everything(&cluster, path));
+        }
+        let forecast = |cluster: &TestCluster| {
+            let response = unfinished_response(&cluster.state).unwrap();
+            replacement_progress(&cluster.state, &response, false, cluster.timestamp())[0]
+                .agents_at_risk
+        };
+        run(&mut cluster, never_renews, 25);
+        assert_eq!(forecast(&cluster), 0, "the servers are not the cause");
+        run(&mut cluster, awaits_capacity, 25);
+        assert_eq!(forecast(&cluster), at_risk);
+        assert!(run(&mut cluster, awaits_capacity, 135).is_some());
+    }
+}
+
+#[test]
+fn a_compromise_ends_the_patience_of_a_running_rotation() {
+    let is_routine = |state: &State| is_routine_taint(state, state.authority("x0").unwrap());
+    let mut cluster = tainted_by(rotate(0, false), &[]);
+    assert!(is_routine(&cluster.state));
+    cluster.accept(local_actor(), compromise());
+    assert!(!is_routine(&cluster.state));
+    run(&mut cluster, awaits_capacity, 185);
+    assert!(is_revoked(&cluster, "x0"));
+}
+
+#[test]
+fn an_older_format_records_no_progress() {
+    let mut cluster = fleet(FORMAT_RENEWAL_PROGRESS - 1, 0);
+    cluster.accept(local_actor(), rotate(0, false));
+    run(&mut cluster, renews, 30).unwrap();
+    assert_eq!(cluster.state.renewal_progress().completed_at_ms, 0);
+    cluster.refuse(server_actor(1), awaits_capacity(&cluster), Refusal::Format);
 }

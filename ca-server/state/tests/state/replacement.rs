@@ -283,7 +283,7 @@ fn the_format_before_knows_nothing_of_it() {
 fn a_large_fleet_has_longer_to_replace_its_svids() {
     let mut cluster = raised();
     assert_eq!(
-        mintmark_queries::rotation::tainted_svid_replacement_period(&cluster.state),
+        mintmark_queries::renewal_pace::tainted_svid_replacement_period(&cluster.state),
         Duration::from_secs(10)
     );
     for _ in 0..50 {
@@ -291,15 +291,15 @@ fn a_large_fleet_has_longer_to_replace_its_svids() {
         cluster.accept(local_actor(), issue_batch(intents));
     }
     assert_eq!(
-        mintmark_queries::rotation::tainted_svid_replacement_period(&cluster.state),
-        Duration::from_secs(33)
+        mintmark_queries::renewal_pace::tainted_svid_replacement_period(&cluster.state),
+        Duration::from_secs(100)
     );
     // A manual taint records no spread.
     let (id, spread) = ("x0".to_owned(), Duration::ZERO);
     take(&mut cluster, &RotationStep::Taint { id, spread }, 0);
     let old = cluster.state.authority("x0").unwrap();
     let revocable = mintmark_queries::rotation::revocable_from(&cluster.state, old);
-    assert_eq!(revocable.unix_millis() - old.tainted_at_ms, 38_000);
+    assert_eq!(revocable.unix_millis() - old.tainted_at_ms, 105_000);
 }
 
 #[test]

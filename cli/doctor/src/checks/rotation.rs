@@ -2,7 +2,7 @@
 
 use mintmark_cli_common::party_names::PartyNames;
 use mintmark_cli_common::rotation_progress::{
-    awaited_parties, describe_step, is_missing_most_agents,
+    ADD_CAPACITY, awaited_parties, describe_step, is_missing_most_agents,
 };
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
@@ -90,7 +90,9 @@ pub fn unfinished_compromise(status: &Status, names: &PartyNames) -> Option<Find
         .map_or(0, |one| one.root_trusted_until_ms);
     let (what, fix) = if let Some((response, part)) = pending {
         let step = describe_step(part, response, names);
-        let fix = if is_blocked_by_servers(part) {
+        let fix = if part.agents_at_risk > 0 {
+            ADD_CAPACITY
+        } else if is_blocked_by_servers(part) {
             UNBLOCK_SERVERS
         } else {
             "wait: the cluster revokes it automatically, and skips offline nodes at the deadline"
@@ -188,7 +190,9 @@ fn stalled_rotation(status: &Status, names: &PartyNames) -> Option<Finding> {
         return None;
     } else {
         let part = rotation.parts.iter().find(|part| part.stalled)?;
-        let fix = if is_missing_most_agents(part) {
+        let fix = if part.awaits_capacity {
+            "give the servers more CPU. Until then, agents renew each SVID shortly before it expires".to_owned()
+        } else if is_missing_most_agents(part) {
             format!(
                 "{RECONNECT_AGENTS}. If no workloads run on the missing nodes, skip them: `{command} --deadline 10s`. \
                  A longer deadline gives them more time"
@@ -333,6 +337,29 @@ mod tests {
         status.compromise.get_or_insert_default().replacement = Some(extended);
         assert!(text(&status).contains("`mintmark authority taint active`"));
         assert!(!text(&status).contains("--deadline"));
+    }
+
+    #[test]
+    fn busy_servers_are_named_as_the_reason_why_agents_will_miss_a_revocation() {
+        let mut response = rotation(true, false);
+        for part in &mut response.parts {
+            part.set_phase(Phase::Taint);
+            part.awaits_capacity = true;
+            part.agents_at_risk = 40;
+        }
+        let mut status = Status {
+            replacement: Some(response.clone()),
+            ..Status::default()
+        };
+        let routine = format!("{:?}", stalled_rotation(&status, &PartyNames::default()));
+        assert!(
+            routine.contains("more CPU") && !routine.contains("--deadline"),
+            "{routine}"
+        );
+        status.compromise.get_or_insert_default().replacement = Some(response);
+        let text = format!("{:?}", named_findings(&status, &PartyNames::default()));
+        assert!(text.contains("40 will miss the deadline"), "{text}");
+        assert!(text.contains(ADD_CAPACITY), "{text}");
     }
 
     #[test]

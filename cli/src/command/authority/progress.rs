@@ -5,7 +5,7 @@ use std::time::Duration;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::party_names::PartyNames;
 use mintmark_cli_common::rotation_progress::{
-    awaited_parties, describe_step, is_missing_most_agents,
+    ADD_CAPACITY, awaited_parties, describe_step, is_missing_most_agents,
 };
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
@@ -43,7 +43,9 @@ impl ProgressWatch {
         let needs_attention = replacement.parts.iter().any(is_missing_most_agents);
         let advice = needs_attention
             .then(|| "most agents are missing: `mintmark doctor` shows how to proceed".to_owned());
-        self.print(lines.chain(advice).collect());
+        let is_too_slow = replacement.parts.iter().any(|part| part.agents_at_risk > 0);
+        let warning = is_too_slow.then(|| format!("warning: {ADD_CAPACITY}"));
+        self.print(lines.chain(advice).chain(warning).collect());
     }
 
     /// Prints the lines that the previous call did not have.

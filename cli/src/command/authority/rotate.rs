@@ -276,6 +276,7 @@ fn describe_part(part: &Part) -> Record {
         "agents_done": part.agents_done;
         "waiting_for": part.waiting_for;
         "waiting_count": part.waiting_count.max(part.waiting_for.len() as u64);
+        "awaits_capacity": part.awaits_capacity;
         "deadline": format_optional_unix_millis(part.deadline_ms) => optional;
         "expected_by": format_unix_millis(part.expected_by_ms);
     }

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
+    cache::renewal_urgency::TaintSchedule,
     cache::state::{AgentDenial, ServerPosition, ServerUpdate},
     testing::{at_second, cached_svid, entry, put_svid, state},
 };
@@ -18,7 +19,9 @@ use crate::{
 fn says(plan: &RotationPlan) -> Vec<String> {
     let say = |action: &RotationAction| match action {
         RotationAction::Issue { entry } => format!("issue {entry}"),
-        RotationAction::Renew { entry, why } => format!("renew {entry} {why:?}"),
+        RotationAction::Renew { entry, why } | RotationAction::RenewInBackground { entry, why } => {
+            format!("renew {entry} {why:?}")
+        }
         RotationAction::Drop { entry, why } => format!("drop {entry} {why:?}"),
         RotationAction::NotifyStreams => "notify".to_owned(),
     };
@@ -61,6 +64,7 @@ impl Scene {
             state: &Arc::new(self.state.clone()),
             progress: &self.progress,
             requests_max: usize::MAX,
+            background_max: usize::MAX,
             now,
         })
     }
@@ -76,7 +80,9 @@ impl Scene {
                     self.state.drop_svid(entry);
                 }
                 RotationAction::NotifyStreams => self.state.entry_expiry_notified_until = now,
-                RotationAction::Issue { entry } | RotationAction::Renew { entry, .. } => {
+                RotationAction::Issue { entry }
+                | RotationAction::Renew { entry, .. }
+                | RotationAction::RenewInBackground { entry, .. } => {
                     self.progress.in_flight.insert(entry.clone());
                 }
             }
@@ -106,7 +112,8 @@ fn an_svid_is_left_alone_until_it_is_due_renewed_then_and_dropped_at_its_end() {
     for (now, said, wake) in [
         (101, vec![], Some(at_second(500))),
         (499, vec![], Some(at_second(500))),
-        (500, vec!["renew a Due"], Some(at_second(1_100))),
+        // The renewal becomes urgent in the last quarter.
+        (500, vec!["renew a Due"], Some(at_second(852))),
         (1_100, vec!["renew a Due"], Some(at_second(1_100))),
         (1_101, vec!["drop a Expired", "issue a"], None),
     ] {
@@ -232,8 +239,8 @@ fn a_tainted_authority_makes_its_svids_due_spread_by_their_draw() {
 fn servers_say_over_how_long_a_large_fleet_replaces_its_svids() {
     let mut scene = with_svid();
     scene.state.tainted_authorities = Arc::new([("authority".to_owned(), at_second(200))].into());
-    let spread = Duration::from_secs(100);
-    scene.state.taint_spreads = Arc::new([("authority".to_owned(), spread)].into());
+    let spread = TaintSchedule::spread_over(Duration::from_secs(100));
+    scene.state.taint_schedules = Arc::new([("authority".to_owned(), spread)].into());
     assert_eq!(says(&scene.plan(at_second(249))), Vec::<String>::new());
     assert_eq!(
         says(&scene.plan(at_second(251))),
@@ -318,14 +325,18 @@ fn an_ended_entry_loses_its_svid_and_streams_are_told_once() {
 }
 
 #[test]
-fn what_somebody_waits_for_comes_before_renewals_and_those_before_prefetching() {
+fn what_somebody_waits_for_comes_before_urgent_renewals_and_those_before_prefetching() {
     let mut state = state(vec![one("a"), one("b"), one("c"), one("d")]);
     put_svid(&mut state, cached_svid(&one("b"), 100, 500, 1_100));
     put_svid(&mut state, cached_svid(&one("c"), 100, 500, 900));
     let scene = Scene::new(state).wanting(&["d"]);
     assert_eq!(
-        says(&scene.plan(at_second(600))),
+        says(&scene.plan(at_second(880))),
         ["issue d", "renew c Due", "renew b Due", "issue a"]
+    );
+    assert_eq!(
+        says(&scene.plan(at_second(600))),
+        ["issue d", "issue a", "renew c Due", "renew b Due"]
     );
 }
 
@@ -596,7 +607,7 @@ proptest! {
                     let has = scene.state.svids.contains_key(entry);
                     prop_assert!(!has || dropped.contains(entry), "issued only when there is none");
                 }
-                RotationAction::Renew { entry, .. } => {
+                RotationAction::Renew { entry, .. } | RotationAction::RenewInBackground { entry, .. } => {
                     prop_assert!(asked.insert(entry.clone()));
                     let svid = scene.state.svids.get(entry).unwrap();
                     prop_assert!(svid.validity.not_after >= now);

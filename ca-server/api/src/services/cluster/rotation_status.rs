@@ -98,5 +98,7 @@ fn part(part: AuthorityKindProgress) -> wire::replacement::Part {
         deadline_ms: part.deadline.map_or(0, Timestamp::unix_millis),
         waiting_count: part.waiting_count as u64,
         stalled: part.is_stalled,
+        awaits_capacity: part.awaits_capacity,
+        agents_at_risk: part.agents_at_risk as u64,
     }
 }

@@ -229,10 +229,6 @@ impl Session {
                     "is an unexpected or unknown message",
                 ))?,
             }
-            // The turn may have started on the agent's previous stream.
-            if self.sync_state.set_turn(self.subscription.has_turn()) {
-                return Ok(Wake::Change);
-            }
         }
         Ok(Wake::End)
     }
@@ -246,14 +242,9 @@ impl Session {
         };
         let queue = &self.guard.acknowledgements;
         queue.record_from_stream(&self.agent.id, served, &self.begin);
-        // Agents of release 0.4, which ask for no heartbeats, neither report their size nor finish a turn promptly.
-        if self.begin.wants_heartbeats {
-            self.subscription.record_renewals(acknowledge);
-        }
     }
 
     async fn next_messages(&mut self) -> Result<Outgoing, ApiError> {
-        self.sync_state.set_turn(self.subscription.has_turn());
         let next = |state: &State, now| {
             let shared = self.push_streams.shared_update(state);
             self.sync_state

@@ -5,9 +5,10 @@ use mintmark_proto::mintmark::agent::v1 as own;
 use mintmark_proto::mintmark::agent::v1::agent_server::Agent as _;
 use mintmark_proto::mintmark::exchange::v1::ExchangeTokenRequest;
 use mintmark_proto::mintmark::exchange::v1::exchange_server::Exchange as _;
-use mintmark_proto::mintmark::raft::v1::RaiseFormat;
+use mintmark_proto::mintmark::raft::v1::{RaiseFormat, TaintAuthority};
+use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_proto::urgency::{BACKGROUND_WAIT_MAX, URGENCY_HEADER, Urgency};
-use mintmark_state::{FORMAT_RELEASE_0_3, State};
+use mintmark_state::{FORMAT_RELEASE_0_3, FORMAT_RENEWAL_PROGRESS, State};
 use prost::{Message as _, Name as _};
 
 use super::*;
@@ -362,4 +363,57 @@ async fn an_agents_own_renewal_is_urgent_only_near_the_expiry_of_its_svid() {
     tokio::time::advance(Duration::from_secs(41 * 60)).await;
     assert_eq!(urgency(None).await, Urgency::Expiring);
     assert_eq!(urgency(Some(Urgency::Background)).await, Urgency::Expiring);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_delays_a_rotation_only_for_a_connected_agent() {
+    let server = TestServer::issuing(false).await;
+    let (token, _) = agent_with_an_entry(&server, &KeyPair::generate().unwrap()).await;
+    let agent = SpiffeId::parse(&format!(
+        "spiffe://example.org/spire/agent/join_token/{token}"
+    ))
+    .unwrap();
+    let format = FORMAT_RENEWAL_PROGRESS;
+    server
+        .apply(command::Body::RaiseFormat(RaiseFormat { format }))
+        .await;
+    let active = |state: &State| {
+        state
+            .active_authority(AuthorityKind::X509)
+            .unwrap()
+            .id
+            .clone()
+    };
+    let taint = TaintAuthority {
+        authority_id: server.consensus.read(active),
+        spread_seconds: 10,
+    };
+    server.apply(command::Body::TaintAuthority(taint)).await;
+    let is_reported = async || {
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        server.consensus.read(State::renewal_progress).backlog_at_ms != 0
+    };
+    let connect = || {
+        server
+            .push_streams
+            .subscribe(&agent, String::new())
+            .unwrap()
+    };
+    let stream = connect();
+    assert!(!is_reported().await, "the agent is stuck at an idle server");
+    drop(stream);
+
+    let slots = saturate(&server).await;
+    let parked = server.guard.admission.admit(
+        &agent,
+        AgentWork::Svids(1),
+        Turn::Pending(Urgency::Background),
+    );
+    let (admitted, ()) = tokio::join!(parked, async {
+        assert!(!is_reported().await, "the agent is offline");
+        let _stream = connect();
+        assert!(is_reported().await);
+        drop(slots);
+    });
+    drop(admitted.unwrap());
 }
