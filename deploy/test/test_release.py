@@ -115,6 +115,11 @@ class Release(unittest.TestCase):
         require_namespaces()
         run("unshare", "-n", "-m", DEPLOY / "test/systemd.sh", self.folder, self.package)
 
+    def test_callers_wait_while_the_packaged_agent_restarts(self):
+        require_namespaces()
+        with tempfile.TemporaryDirectory(prefix="mm") as folder:
+            run("unshare", "-n", "-m", DEPLOY / "test/agent-restart.sh", folder, self.package)
+
     def test_installed_servers_are_saved_as_the_runbooks_say(self):
         require_namespaces()
         follow_all(self, self.package)

@@ -90,7 +90,7 @@ impl Listeners {
         let network = &host.network;
         let (public, admin) = (&config.socket_path, &config.admin_socket_path);
         let public = network
-            .listen_unix(public, SocketPermissions::PUBLIC)
+            .listen_unix_across_restarts(public, SocketPermissions::PUBLIC)
             .await
             .map_err(listen(public.display().to_string()))?;
         let admin = network

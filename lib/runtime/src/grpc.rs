@@ -322,6 +322,9 @@ impl GrpcServer {
     }
 }
 
+/// How long a drain waits for the first bytes of a local client that has already connected.
+const LOCAL_PREFACE_GRACE: Duration = Duration::from_secs(1);
+
 /// ALPN name of HTTP/2.
 pub(crate) const ALPN_H2: &[u8] = b"h2";
 
@@ -343,11 +346,19 @@ impl ListenerContext {
         slot: ConnectionSlot,
     ) {
         let name = peer.to_string();
+        // A local client has no other server to turn to, so a drain still serves the request that it is about to send.
+        let local_guard = peer.unix().map(|_| self.drain.guard());
+        let abandoned = Box::pin(async {
+            self.drain.wait_for_start().await;
+            if local_guard.is_some() {
+                tokio::time::sleep(LOCAL_PREFACE_GRACE).await;
+            }
+        });
         // Box the short-lived and rare phases, because a task's future stays as large as its largest state for the
         // task's whole lifetime.
         let established = tokio::select! {
             established = Box::pin(self.establish_connection(stream, peer, slot)) => established,
-            () = self.drain.wait_for_start() => return,
+            () = abandoned => return,
         };
         match established {
             Ok((established, None)) => self.serve(established, &name).await,

@@ -168,6 +168,19 @@ pub trait Network: Send + Sync + fmt::Debug {
         mode: SocketPermissions,
     ) -> io::Result<Box<dyn Listener>>;
 
+    /// Like [`Self::listen_unix`], but a service manager may keep the socket open while the daemon restarts. A process
+    /// can have one such socket.
+    ///
+    /// # Errors
+    /// See [`Self::listen_unix`].
+    async fn listen_unix_across_restarts(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
+        self.listen_unix(path, mode).await
+    }
+
     /// Like [`Self::listen_unix`], in an existing directory that clients mount as a volume under another path. `path`
     /// may therefore exceed the length limit of a socket address.
     ///

@@ -319,6 +319,8 @@ pub(crate) async fn serve_connection<C: Future>(
     let mut connection = pin!(connection);
     let _guard = drain.guard();
     let grace = tokio::select! {
+        // Shutting down first would discard a request that has already arrived.
+        biased;
         output = &mut connection => return Some(output),
         // A drain of the process has its own deadline.
         () = drain.wait_for_start() => None,

@@ -4,11 +4,14 @@
 //! pings come from a task, so they stop if the runtime hangs. Nothing is sent unless `NOTIFY_SOCKET` is set.
 
 use std::io;
+use std::os::fd::{AsRawFd as _, RawFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use nix::{errno::Errno, libc};
 use sd_notify::NotifyState;
+use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 use tokio_util::sync::CancellationToken;
 
@@ -16,6 +19,8 @@ use crate::drain::DrainWatch;
 use crate::readiness::Readiness;
 use crate::sleep::sleep_or_forever;
 use crate::task::Tasks;
+
+pub(crate) mod socket_store;
 
 /// Timeout for a notification, so that a hung service manager cannot block the daemon.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -142,19 +147,59 @@ async fn send_watchdog_pings(period: Duration, stop: CancellationToken) {
 }
 
 async fn send_notification(state: &[NotifyState<'_>]) {
+    send_with_descriptor(state, None).await;
+}
+
+async fn send_with_descriptor(state: &[NotifyState<'_>], descriptor: Option<RawFd>) {
     let Some(path) = socket() else { return };
-    let told = tokio::time::timeout(NOTIFY_TIMEOUT, send(&path, state)).await;
+    let told = tokio::time::timeout(NOTIFY_TIMEOUT, send(&path, state, descriptor)).await;
     if let Err(error) = told.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
         tracing::warn!(%error, "failed to notify the service manager");
     }
 }
 
 /// Sends asynchronously, because the library would block a runtime thread while the service manager is busy.
-async fn send(path: &Path, state: &[NotifyState<'_>]) -> io::Result<()> {
+async fn send(path: &Path, state: &[NotifyState<'_>], descriptor: Option<RawFd>) -> io::Result<()> {
     let lines: String = state.iter().map(|line| format!("{line}\n")).collect();
     let socket = UnixDatagram::unbound()?;
     socket.connect(path)?;
-    socket.send(lines.as_bytes()).await.map(drop)
+    let Some(descriptor) = descriptor else {
+        return socket.send(lines.as_bytes()).await.map(drop);
+    };
+    socket
+        .async_io(Interest::WRITABLE, || {
+            send_descriptor(&socket, &lines, descriptor)
+        })
+        .await
+}
+
+#[expect(unsafe_code, reason = "the standard library cannot pass descriptors")]
+fn send_descriptor(socket: &UnixDatagram, text: &str, descriptor: RawFd) -> io::Result<()> {
+    const SIZE: u32 = RawFd::BITS / 8;
+    let mut data = libc::iovec {
+        iov_base: text.as_ptr().cast_mut().cast(),
+        iov_len: text.len(),
+    };
+    // SAFETY: zero is valid for both C structures, two headers have room for one header and a descriptor, and all
+    // buffers outlive the call, which only reads them.
+    let sent = unsafe {
+        let mut control: [libc::cmsghdr; 2] = std::mem::zeroed();
+        let header = control.as_mut_ptr();
+        (*header).cmsg_level = libc::SOL_SOCKET;
+        (*header).cmsg_type = libc::SCM_RIGHTS;
+        (*header).cmsg_len = libc::CMSG_LEN(SIZE) as _;
+        libc::CMSG_DATA(header)
+            .cast::<RawFd>()
+            .write_unaligned(descriptor);
+        let mut message: libc::msghdr = std::mem::zeroed();
+        message.msg_iov = &raw mut data;
+        message.msg_iovlen = 1;
+        message.msg_control = header.cast();
+        message.msg_controllen = libc::CMSG_SPACE(SIZE) as _;
+        libc::sendmsg(socket.as_raw_fd(), &raw const message, 0)
+    };
+    Errno::result(sent)?;
+    Ok(())
 }
 
 #[expect(

@@ -2,6 +2,8 @@
 //!
 //! Every request carries its API's security header. Both APIs return the same messages, which `x509` and `jwt` parse.
 
+use std::error::Error as _;
+
 use mintmark_proto::spiffe::broker::api_client::ApiClient;
 use mintmark_proto::spiffe::broker::{
     FetchJwtsvidRequest, SubscribeToJwtBundlesRequest, SubscribeToX509BundlesRequest,
@@ -56,6 +58,21 @@ macro_rules! call {
     }};
 }
 
+/// Calls a Workload API method, and repeats it once if the connection failed. An agent that restarts closes its
+/// connections, and tonic does not resend a request that raced with that.
+macro_rules! call_with_retry {
+    ($api:ident, $method:ident, $request:expr) => {{
+        let mut is_retry = false;
+        loop {
+            match $api.$method($request).await {
+                // A status from the agent has no source.
+                Err(status) if !is_retry && status.source().is_some() => is_retry = true,
+                answer => break answer.map(Response::into_inner).map_err(ClientError::from),
+            }
+        }
+    }};
+}
+
 impl Service {
     pub(super) fn workload_api(channel: Channel) -> Self {
         let api = SpiffeWorkloadApiClient::with_interceptor(channel, SecurityHeader);
@@ -80,8 +97,7 @@ impl Service {
     ) -> Result<Streaming<wire::X509svidResponse>, ClientError> {
         match self {
             Self::Workload(api) => {
-                let answer = api.fetch_x509svid(wire::X509svidRequest {}).await?;
-                Ok(answer.into_inner())
+                call_with_retry!(api, fetch_x509svid, wire::X509svidRequest {})
             }
             Self::Broker(broker) => {
                 call!(broker, subscribe_to_x509svid, SubscribeToX509svidRequest {})
@@ -94,8 +110,7 @@ impl Service {
     ) -> Result<Streaming<wire::X509BundlesResponse>, ClientError> {
         match self {
             Self::Workload(api) => {
-                let answer = api.fetch_x509_bundles(wire::X509BundlesRequest {}).await?;
-                Ok(answer.into_inner())
+                call_with_retry!(api, fetch_x509_bundles, wire::X509BundlesRequest {})
             }
             Self::Broker(broker) => call!(
                 broker,
@@ -110,8 +125,7 @@ impl Service {
     ) -> Result<Streaming<wire::JwtBundlesResponse>, ClientError> {
         match self {
             Self::Workload(api) => {
-                let answer = api.fetch_jwt_bundles(wire::JwtBundlesRequest {}).await?;
-                Ok(answer.into_inner())
+                call_with_retry!(api, fetch_jwt_bundles, wire::JwtBundlesRequest {})
             }
             Self::Broker(broker) => call!(
                 broker,
@@ -126,7 +140,7 @@ impl Service {
         request: wire::JwtsvidRequest,
     ) -> Result<wire::JwtsvidResponse, ClientError> {
         match self {
-            Self::Workload(api) => Ok(api.fetch_jwtsvid(request).await?.into_inner()),
+            Self::Workload(api) => call_with_retry!(api, fetch_jwtsvid, request.clone()),
             Self::Broker(broker) => {
                 let wire::JwtsvidRequest {
                     audience,
@@ -149,7 +163,7 @@ impl Service {
         request: wire::ValidateJwtsvidRequest,
     ) -> Result<wire::ValidateJwtsvidResponse, ClientError> {
         match self {
-            Self::Workload(api) => Ok(api.validate_jwtsvid(request).await?.into_inner()),
+            Self::Workload(api) => call_with_retry!(api, validate_jwtsvid, request.clone()),
             Self::Broker(_) => Err(ClientError::Unsupported(
                 "the Broker API does not validate tokens: verify them against the bundles"
                     .to_owned(),

@@ -122,6 +122,17 @@ impl Network for OsNetwork {
         Ok(Box::new(listener))
     }
 
+    async fn listen_unix_across_restarts(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
+        let listener = UnixListener::inherit_or_bind(path, mode)
+            .await
+            .map_err(|error| io::Error::new(error.kind(), error))?;
+        Ok(Box::new(listener))
+    }
+
     async fn listen_unix_in_existing_directory(
         &self,
         path: &Path,

@@ -1,7 +1,8 @@
 //! Binds Unix sockets safely, and identifies their peers as a [`UnixPeer`](crate::unix::UnixPeer).
 //!
 //! Binding only ever removes a stale socket that has no listener. When a listener is dropped, it removes its socket
-//! file unless the file has been replaced. A socket file that is removed while in use is recreated.
+//! file unless the file has been replaced or the service manager holds the socket. A socket file that is removed while
+//! in use is recreated.
 
 use std::fmt;
 use std::io;
@@ -24,11 +25,13 @@ use crate::network::{self, BoxStream, Listener, SocketPermissions};
 use crate::platform;
 use crate::unix::peer::peer_of_socket;
 
+mod held;
+
 /// Maximum length of a Unix socket path, in bytes.
 pub const SOCKET_PATH_LEN_MAX: usize = platform::SOCKET_PATH_LEN_MAX;
 
-/// The listen backlog, which the system caps at its own maximum (4096).
-const BACKLOG: u32 = 1024;
+/// The listen backlog, which the system caps at its own maximum. All of a node's clients may queue during a restart.
+const BACKLOG: u32 = 65_535;
 
 /// An error binding a Unix socket. Every message includes the path.
 #[derive(Debug, thiserror::Error)]
@@ -188,9 +191,14 @@ impl UnixListener {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode.socket))
             .map_err(failed)?;
         let listener = socket.listen(BACKLOG).map_err(failed)?;
+        Ok(Self::new(listener, file, mode))
+    }
+
+    #[expect(clippy::disallowed_types, reason = "this is where Unix sockets enter")]
+    fn new(listener: tokio::net::UnixListener, file: SocketFile, mode: SocketPermissions) -> Self {
         let mut check_timer = interval(SOCKET_CHECK_INTERVAL);
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Ok(Self {
+        Self {
             listener,
             file,
             mode,
@@ -199,7 +207,7 @@ impl UnixListener {
             check: None,
             reachable: watch::Sender::new(true),
             is_in_volume: false,
-        })
+        }
     }
 
     /// Recreates the socket if it was removed, for example by a `/tmp` cleaner or by a service manager whose units
@@ -207,6 +215,7 @@ impl UnixListener {
     fn start_check(&self) -> SocketCheck {
         let (path, id) = (self.file.path.clone(), self.file.id);
         let (mode, is_in_volume) = (self.mode, self.is_in_volume);
+        let is_held = self.file.is_held;
         Box::pin(async move {
             let checked = path.clone();
             let is_there = <dyn Disk>::run(&OsDisk, move || is_same_file(&checked, id));
@@ -214,7 +223,11 @@ impl UnixListener {
             if is_there.await.unwrap_or(true) {
                 return None;
             }
-            Some(Self::bind_on_blocking_thread(path, mode, is_in_volume).await)
+            let mut rebound = Self::bind_on_blocking_thread(path, mode, is_in_volume).await;
+            if is_held && let Ok(listener) = &mut rebound {
+                listener.store().await;
+            }
+            Some(rebound)
         })
     }
 
@@ -410,6 +423,8 @@ struct SocketFile {
     path: PathBuf,
     /// The device and inode numbers.
     id: (u64, u64),
+    /// Whether the service manager keeps the socket open, so that the file must outlive this process.
+    is_held: bool,
 }
 
 fn is_same_file(path: &Path, id: (u64, u64)) -> bool {
@@ -422,6 +437,7 @@ impl SocketFile {
         Ok(Self {
             path: path.to_owned(),
             id: (metadata.dev(), metadata.ino()),
+            is_held: false,
         })
     }
 
@@ -434,7 +450,7 @@ impl SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         without_blocking_other_tasks(|| {
-            if is_same_file(&self.path, self.id) {
+            if !self.is_held && is_same_file(&self.path, self.id) {
                 // Best effort: the next bind detects a leftover socket as stale.
                 let _ = remove_file(&self.path);
             }

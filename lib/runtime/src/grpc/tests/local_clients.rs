@@ -134,6 +134,8 @@ impl Client {
                 RST_STREAM if stream == wanted => {
                     return Answer::Refused(u32::from_be_bytes(payload[..4].try_into().unwrap()));
                 }
+                // This only announces a drain.
+                GOAWAY if payload[..4] == i32::MAX.to_be_bytes() => {}
                 GOAWAY => {
                     return Answer::Refused(u32::from_be_bytes(payload[4..8].try_into().unwrap()));
                 }
@@ -195,6 +197,19 @@ async fn one_connection_may_send_hosts_and_paths_in_turn() {
         let answer = client.call("who", authority).await;
         assert_eq!(answer.header("grpc-status"), "0", "{authority}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_serves_a_local_client_that_has_connected_but_sent_nothing_yet() {
+    let running = local().await;
+    let stream = running.network.connect_unix(Path::new(PATH)).await.unwrap();
+    let _silent = running.network.connect_unix(Path::new(PATH)).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    running.drain.start(Duration::from_secs(5));
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    let answer = Client::begin(stream).await.call("who", "localhost").await;
+    assert_eq!(answer.header("grpc-status"), "0");
+    assert!(running.drain.wait_until_finished().await);
 }
 
 /// PROTOCOL_ERROR, RFC 9113 section 7.
