@@ -177,8 +177,14 @@ impl Agent {
         let restarted_at = opened.identity.is_some().then(Instant::now);
         let (drain, watch) = mintmark_runtime::drain::drain();
         let (tasks, readiness) = (Tasks::new(), Readiness::new());
-        let (core, pending_jobs) =
-            AgentContext::new(&host, &config, &opened, workload_attestors, watch.clone())?;
+        let (core, pending_jobs) = AgentContext::new(
+            &host,
+            &config,
+            &opened,
+            workload_attestors,
+            watch.clone(),
+            &tasks,
+        )?;
         let listeners = Listeners::bind(&host, &config).await?;
         let probes = listeners.probes_address();
         // The agent must not report ready until every component has started.

@@ -13,6 +13,7 @@ use mintmark_identity::{
     },
 };
 use mintmark_proto::mintmark::agent::v1::LeafPosition;
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::{error_text::describe_with_causes, request_id::RequestId};
 use tonic::Code;
 
@@ -201,5 +202,6 @@ pub trait SvidIssuer: Send + Sync + std::fmt::Debug {
         entry: &CachedEntry,
         audience: &Audience,
         person: Option<&SpiffeId>,
+        urgency: Urgency,
     ) -> Result<IssuedToken, IssueError>;
 }

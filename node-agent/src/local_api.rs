@@ -71,6 +71,7 @@ pub struct LocalApiState {
     pub streams: StreamLimiter,
     /// Time window for staggering pushes that do not contain a new SVID.
     pub push_splay: Duration,
+    pub started_at: tokio::time::Instant,
     pub drain: DrainWatch,
     pub metrics: Arc<Metrics>,
 }
@@ -157,6 +158,14 @@ impl LocalApiState {
     #[must_use]
     pub fn explain_clock(&self, status: Status) -> Status {
         self.node_reporter.server_clock.explain(status)
+    }
+
+    /// Waits for the first update if the agent has just started without a cache. If that takes longer, there is an
+    /// outage, which later callers learn at once.
+    async fn wait_for_first_update(&self) {
+        let mut states = self.cache.watch();
+        let updated = states.wait_for(|state| state.position.is_some() || state.denial.is_some());
+        let _ = tokio::time::timeout_at(self.started_at + FIRST_MESSAGE_TIMEOUT, updated).await;
     }
 
     /// Returns the caller's current identities. The result is never empty.
@@ -465,7 +474,10 @@ impl<R: MessageRenderer> StateFollower<R> {
             () = self.changes.changed() => Ok(()),
             rechecked = self.local_api.recheck_caller(&mut self.caller) => rechecked,
             () = sleep_until_or_forever(until) => Ok(()),
-            () = self.local_api.drain.wait_for_start() => Err(self.local_api.shutdown_status()),
+            // Many callers read only the first message, so until then the stream is a call in flight.
+            () = self.local_api.drain.wait_for_start(), if self.last.is_some() => {
+                Err(self.local_api.shutdown_status())
+            }
         }
     }
 }

@@ -41,6 +41,8 @@ pub struct RemoteIssuer {
     pub audit_log_checks: AuditLogCheckQueue,
     pub retry_hints: RetryHints,
     pub background_slot: BackgroundSlot,
+    /// Servers shed batches of X.509-SVIDs before tokens, so their hints must not fail calls for tokens.
+    pub token_retry_hints: RetryHints,
 }
 
 #[async_trait]
@@ -77,8 +79,9 @@ impl SvidIssuer for RemoteIssuer {
         entry: &CachedEntry,
         audience: &Audience,
         person: Option<&SpiffeId>,
+        urgency: Urgency,
     ) -> Result<IssuedToken, IssueError> {
-        self.issue_token(entry, audience, person).await
+        self.issue_token(entry, audience, person, urgency).await
     }
 }
 
@@ -88,10 +91,11 @@ impl RemoteIssuer {
         entry: &CachedEntry,
         audience: &Audience,
         person: Option<&SpiffeId>,
+        urgency: Urgency,
     ) -> Result<IssuedToken, IssueError> {
         // Fail fast instead of waiting, because a workload is blocked on this call and may be served a cached token
         // instead.
-        self.retry_hints.check(Urgency::Normal)?;
+        self.token_retry_hints.check(urgency)?;
         let request = IssueJwtRequest {
             entry_id: entry.entry.id.to_string(),
             entry_revision: entry.entry.revision,
@@ -99,13 +103,16 @@ impl RemoteIssuer {
             on_behalf_of: person.map(ToString::to_string).unwrap_or_default(),
         };
         let id = RequestId::draw(self.host.entropy.as_ref());
-        let response = self.servers.call(|connection| {
-            let (mut client, request) = (agent_client(connection.channel), request.clone());
-            async move { client.issue_jwt(id.attach_to(request)).await }
-        });
+        let response = self
+            .servers
+            .call_as(CallKind::Authenticated, urgency, |connection| {
+                let mut client = agent_client(connection.channel);
+                let request = with_urgency(id.attach_to(request.clone()), urgency);
+                async move { client.issue_jwt(request).await }
+            });
         let response = response
             .await
-            .map_err(|status| self.failure(&status, id, Urgency::Normal))?;
+            .map_err(|status| record_failure(&self.token_retry_hints, &status, id, urgency))?;
         let response = response.into_inner();
         let issued_at = Timestamp::from_unix_millis(response.issued_at_ms);
         let program = &entry.entry.spiffe_id;
@@ -137,13 +144,7 @@ impl RemoteIssuer {
         response
             .await
             .map(tonic::Response::into_inner)
-            .map_err(|status| self.failure(&status, id, urgency))
-    }
-
-    fn failure(&self, status: &Status, id: RequestId, urgency: Urgency) -> IssueError {
-        let error = IssueError::from_status(status, id);
-        self.retry_hints.record(urgency, status, &error);
-        error
+            .map_err(|status| record_failure(&self.retry_hints, &status, id, urgency))
     }
 
     /// Verifies a token as a relying party would, and compares it with the request.
@@ -202,6 +203,17 @@ fn wire_item(item: &X509Request) -> issue_x509_request::Item {
         entry_revision: item.entry_revision,
         csr: item.csr.clone(),
     }
+}
+
+fn record_failure(
+    hints: &RetryHints,
+    status: &Status,
+    id: RequestId,
+    urgency: Urgency,
+) -> IssueError {
+    let error = IssueError::from_status(status, id);
+    hints.record(urgency, status, &error);
+    error
 }
 
 /// Converts one item of a batch response.

@@ -54,6 +54,7 @@ impl AgentContext {
         opened: &StartupResources,
         workload_attestors: WorkloadAttestors,
         drain: DrainWatch,
+        tasks: &Tasks,
     ) -> Result<(Self, PendingJobs), StartError> {
         let metrics = Arc::new(Metrics::default());
         let mut state = opened.state.clone();
@@ -75,6 +76,7 @@ impl AgentContext {
                 audit_log_checks: audit_log_checks.clone(),
                 retry_hints: Default::default(),
                 background_slot: background_slot.clone(),
+                token_retry_hints: Default::default(),
             },
             metrics: Arc::clone(&metrics),
         });
@@ -87,13 +89,18 @@ impl AgentContext {
             ),
             host: host.clone(),
             cache: cache.clone(),
-            jwt_svid_cache: JwtSvidCache::new(config.limits.jwt_svids),
+            jwt_svid_cache: JwtSvidCache::new(
+                config.limits.jwt_svids,
+                cache.clone(),
+                tasks.clone(),
+            ),
             issuer,
             token_rate_limiter: Arc::new(RateLimiter::new(config.limits.jwt_svid_issuance_rate())),
             caller_log_limiter: CallerLogLimiter::default(),
             workload_attestors,
             streams: StreamLimiter::new(config.limits.streams_per_uid, metrics.streams.clone()),
             push_splay: config.push_splay,
+            started_at: tokio::time::Instant::now(),
             drain,
             metrics: Arc::clone(&metrics),
         };
@@ -111,6 +118,9 @@ impl AgentContext {
             started_at: host.clock.now(),
             audit_log_checks,
         };
+        // Calls that queued during a restart arrive as soon as a listener serves, and fail without the agent's SVID.
+        let svid_version = core.present_stored_svid(opened.identity.as_ref());
+        core.servers.set_svid_version(svid_version);
         let jobs = PendingJobs {
             log_checks: pending_log_checks,
             connection_commands,
@@ -171,8 +181,7 @@ impl AgentContext {
             storage: _,
         } = opened;
         let host = &self.local_api.host;
-        let shown = self.present_stored_svid(own_svid.as_ref());
-        self.servers.set_svid_version(shown);
+        let shown = self.servers.svid_version();
         let rotation_waker = LoopWaker::new();
         let superseded = jobs.connector.updates.superseded_svid_version.subscribe();
         let connections = ConnectionTask {

@@ -1,7 +1,7 @@
 //! Caches JWT-SVIDs per entry and audience.
 //!
-//! A cached token is served while at least half of its TTL remains. After that a new one is fetched, with the old one
-//! as a fallback while servers are unavailable.
+//! A cached token is served while at least half of its TTL remains. A token in use is renewed before then. Otherwise,
+//! the next caller fetches a new one, with the old one as a fallback while servers are unavailable.
 //!
 //! - A token is served only for the version of the entry that it was issued for, and never after it expires or its
 //!   authority is withdrawn.
@@ -10,11 +10,18 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
 use mintmark_identity::{clock::Timestamp, entry::EntryId, svid::jwt::Audience};
-use mintmark_runtime::caller_log::CallerLogLimiter;
+use mintmark_proto::urgency::Urgency;
+use mintmark_runtime::{caller_log::CallerLogLimiter, task::Tasks};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio_util::sync::DropGuard;
 
-use super::{entries::CachedEntry, state::AgentState};
+use self::{renewal::CONCURRENT_RENEWALS_MAX, schedule::Usage};
+use super::{AgentCache, entries::CachedEntry, state::AgentState};
 use crate::issuer::{IssueError, IssuedToken, SvidIssuer};
+
+mod renewal;
+mod schedule;
 
 /// Fetch timeout when an older token is available as a fallback.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,12 +33,33 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(25);
 // The order of audiences matters, because the token preserves it (WLA-27).
 type JwtSvidKey = (EntryId, Audience);
 
-#[derive(Clone)]
 struct CachedToken {
     token: IssuedToken,
     arrival_number: u64,
     refetch_at: Timestamp,
     used: u64,
+    usage: Option<Usage>,
+    /// Set once a renewal is scheduled. Removing or replacing the token cancels it.
+    renewal: Option<DropGuard>,
+}
+
+impl CachedToken {
+    fn is_valid(&self, id: &EntryId, state: &AgentState, now: Timestamp) -> bool {
+        let issuer = state.defaults.jwt_issuer.as_deref();
+        state.denial.is_none()
+            && issuer.is_none_or(|current| self.token.issuer == current)
+            && now < self.token.expires_at
+            && !state.is_jwt_authority_withdrawn(&self.token.authority_id)
+            && state
+                .entries
+                .get(id)
+                .is_some_and(|held| held.arrival_number == self.arrival_number)
+    }
+}
+
+fn half_life(token: &IssuedToken) -> Timestamp {
+    let half = token.expires_at.since(token.issued_at) / 2;
+    token.issued_at.saturating_add(half)
 }
 
 #[derive(Default)]
@@ -60,6 +88,9 @@ pub struct JwtSvidCache {
     inner: Arc<Mutex<Inner>>,
     limit: usize,
     lines: CallerLogLimiter,
+    agent_cache: AgentCache,
+    tasks: Tasks,
+    renewal_slots: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for JwtSvidCache {
@@ -77,13 +108,16 @@ enum CacheLookup {
 }
 
 impl JwtSvidCache {
-    /// An empty cache of at most `limit` tokens.
+    /// An empty cache of at most `limit` tokens, whose renewals run in `tasks`.
     #[must_use]
-    pub fn new(limit: usize) -> Self {
+    pub fn new(limit: usize, agent_cache: AgentCache, tasks: Tasks) -> Self {
         Self {
             inner: Arc::default(),
             limit,
             lines: CallerLogLimiter::default(),
+            agent_cache,
+            tasks,
+            renewal_slots: Arc::new(Semaphore::new(CONCURRENT_RENEWALS_MAX)),
         }
     }
 
@@ -107,12 +141,29 @@ impl JwtSvidCache {
     /// Returns the fetch error if there is no valid token to fall back on.
     pub async fn get(
         &self,
+        issuer: &Arc<dyn SvidIssuer>,
+        entry: &CachedEntry,
+        audience: &Audience,
+        now: impl Fn() -> Timestamp + Send + Sync + 'static,
+    ) -> Result<IssuedToken, IssueError> {
+        let token = self.find_or_fetch(&**issuer, entry, audience, &now).await?;
+        self.record_fetch(issuer, (entry.entry.id.clone(), audience.clone()), now);
+        Ok(token)
+    }
+
+    async fn find_or_fetch(
+        &self,
         issuer: &dyn SvidIssuer,
         entry: &CachedEntry,
         audience: &Audience,
         now: impl Fn() -> Timestamp + Send + Sync,
     ) -> Result<IssuedToken, IssueError> {
-        let fetch = |limit| within(limit, issuer.issue_jwt(entry, audience, None));
+        let fetch = |limit| {
+            within(
+                limit,
+                issuer.issue_jwt(entry, audience, None, Urgency::Normal),
+            )
+        };
         if entry.entry.jwt_svid_include_jti {
             // Verifiers use the `jti` to accept each token only once, so never return the same token twice.
             return fetch(FETCH_TIMEOUT).await;
@@ -164,6 +215,8 @@ impl JwtSvidCache {
                 let left = cached.token.expires_at.since(now);
                 let pause = (left / 4).clamp(REFRESH_TIMEOUT, REFRESH_PAUSE);
                 cached.refetch_at = now.saturating_add(pause);
+                // The caller's request replaces one that a busy server has parked.
+                cached.renewal = None;
             }
         });
     }
@@ -190,16 +243,16 @@ impl JwtSvidCache {
     }
 
     fn put(&self, key: JwtSvidKey, arrival_number: u64, token: IssuedToken) -> IssuedToken {
-        let half = token.expires_at.since(token.issued_at) / 2;
-        let refetch_at = token.issued_at.saturating_add(half);
         self.with(|inner| {
             inner.uses = inner.uses.saturating_add(1);
             let used = inner.uses;
             let cached = CachedToken {
                 token: token.clone(),
                 arrival_number,
-                refetch_at,
+                refetch_at: half_life(&token),
                 used,
+                usage: inner.tokens.get(&key).and_then(|old| old.usage),
+                renewal: None,
             };
             inner.tokens.insert(key, cached);
             while inner.tokens.len() > self.limit {
@@ -215,19 +268,10 @@ impl JwtSvidCache {
     /// Removes a token if it has expired, its entry was changed or deleted, its authority was withdrawn, or its issuer
     /// is outdated.
     pub fn remove_invalid(&self, state: &AgentState, now: Timestamp) {
-        let issuer = state.defaults.jwt_issuer.as_deref();
-        let is_of_issuer = |token: &IssuedToken| issuer.is_none_or(|now| token.issuer == now);
         self.with(|inner| {
-            inner.tokens.retain(|(id, _), cached| {
-                state.denial.is_none()
-                    && is_of_issuer(&cached.token)
-                    && now < cached.token.expires_at
-                    && !state.is_jwt_authority_withdrawn(&cached.token.authority_id)
-                    && state
-                        .entries
-                        .get(id)
-                        .is_some_and(|held| held.arrival_number == cached.arrival_number)
-            });
+            inner
+                .tokens
+                .retain(|(id, _), cached| cached.is_valid(id, state, now))
         });
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use mintmark_identity::{spiffe_id::SpiffeId, svid::jwt::Audience};
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::metrics::svids::SvidKind;
 use tokio::time::Instant;
 
@@ -40,9 +41,13 @@ impl<I: SvidIssuer> SvidIssuer for CountingIssuer<I> {
         entry: &CachedEntry,
         audience: &Audience,
         person: Option<&SpiffeId>,
+        urgency: Urgency,
     ) -> Result<IssuedToken, IssueError> {
         let since = Instant::now();
-        let answer = self.issuer.issue_jwt(entry, audience, person).await;
+        let answer = self
+            .issuer
+            .issue_jwt(entry, audience, person, urgency)
+            .await;
         let took = since.elapsed();
         self.metrics
             .svids

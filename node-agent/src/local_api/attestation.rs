@@ -75,6 +75,8 @@ impl LocalApiState {
             .get::<ConnectionInfo>()
             .and_then(|info| info.peer.unix())
             .ok_or_else(|| Status::internal("not a local connection"))?;
+        // The entries determine which selectors are looked up.
+        self.wait_for_first_update().await;
         self.attest(peer).await
     }
 

@@ -103,6 +103,7 @@ impl SvidIssuer for Nobody {
         _held: &CachedEntry,
         _audience: &mintmark_identity::svid::jwt::Audience,
         _person: Option<&mintmark_identity::spiffe_id::SpiffeId>,
+        _urgency: mintmark_proto::urgency::Urgency,
     ) -> Result<IssuedToken, IssueError> {
         Err(IssueError::no_answer())
     }
@@ -153,6 +154,7 @@ impl Scene {
         let app = entry("app", "/app", &["unix:path:/app"]);
         let mut state = state(vec![app.clone()]);
         put_svid(&mut state, cached_svid(&app, 100, 500, 1_100));
+        let cache = AgentCache::new(state);
         let surface = LocalApiState {
             node_reporter: NodeReporter::new(
                 &*host.entropy,
@@ -161,8 +163,8 @@ impl Scene {
                 tokio::sync::watch::channel(None).1,
             ),
             host,
-            cache: AgentCache::new(state),
-            jwt_svid_cache: JwtSvidCache::new(1),
+            cache: cache.clone(),
+            jwt_svid_cache: JwtSvidCache::new(1, cache, mintmark_runtime::task::Tasks::new()),
             issuer: Arc::new(Nobody),
             token_rate_limiter: Arc::new(RateLimiter::new(Rate {
                 burst: 2,
@@ -172,6 +174,7 @@ impl Scene {
             workload_attestors: WorkloadAttestors::new(vec![Box::new(process.clone())]),
             streams: StreamLimiter::new(10, Gauge::default()),
             push_splay: Duration::ZERO,
+            started_at: tokio::time::Instant::now(),
             drain: watch,
             metrics: Arc::default(),
         };

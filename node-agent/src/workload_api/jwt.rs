@@ -19,6 +19,7 @@ use mintmark_identity::{
 use mintmark_proto::spiffe::workload::{
     Jwtsvid, JwtsvidRequest, JwtsvidResponse, ValidateJwtsvidRequest, ValidateJwtsvidResponse,
 };
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::rate::RateLimiter;
 use prost_types::{ListValue, Struct, Value, value::Kind};
 use serde_json::{Map, Value as Json};
@@ -37,6 +38,8 @@ use crate::{
 
 /// Allowed clock skew between issuer and verifier.
 const LEEWAY: Duration = Duration::from_secs(10);
+/// How often a call starts if entries or authorities keep changing during its issuance.
+const ATTEMPTS_MAX: usize = 3;
 /// The claims that are returned for a token of any trust domain.
 const SPIFFE_CLAIMS: [&str; 3] = ["sub", "aud", "exp"];
 
@@ -78,41 +81,41 @@ pub async fn fetch_jwt_svids(
     mut caller: AttestedCaller,
     jwt_svid_query: &JwtSvidQuery,
 ) -> Result<JwtsvidResponse, Status> {
-    let state = local_api.cache.current();
-    let mut identities = local_api.identities_for(&state, &caller)?;
-    if let Some(id) = &jwt_svid_query.spiffe_id {
-        // Brokers never get delegated tokens: the operator delegated to the workload, not to its broker.
-        let may_be_delegated = caller.represented_workload().is_none();
-        if may_be_delegated && can_delegate(id, &state) {
-            let audience = &jwt_svid_query.audience;
-            let delegated = fetch_delegated_svid(local_api, &mut caller, audience, id).await?;
-            let svids = vec![delegated.svid];
-            return Ok(JwtsvidResponse { svids });
+    let JwtSvidQuery {
+        audience,
+        spiffe_id,
+    } = jwt_svid_query;
+    // Brokers never get delegated tokens: the operator delegated to the workload, not to its broker.
+    if let Some(id) = spiffe_id
+        && caller.represented_workload().is_none()
+        && can_delegate(id, &local_api.cache.current())
+    {
+        let delegated = fetch_delegated_svid(local_api, &mut caller, audience, id).await?;
+        let svids = vec![delegated.svid];
+        return Ok(JwtsvidResponse { svids });
+    }
+    let issuer = Arc::new(RateLimitedIssuer::new(local_api, &caller));
+    for _ in 0..ATTEMPTS_MAX {
+        let mut identities = local_api.identities_for(&local_api.cache.current(), &caller)?;
+        if let Some(id) = spiffe_id {
+            identities.retain(|identity| identity.entry.entry.spiffe_id == *id);
         }
-        identities.retain(|identity| identity.entry.entry.spiffe_id == *id);
-    }
-    if identities.is_empty() {
-        return Err(caller.no_identity());
-    }
-    let issuer = RateLimitedIssuer::new(local_api, &caller);
-    let tokens = identities
-        .iter()
-        .map(|identity| one(local_api, &issuer, identity, &jwt_svid_query.audience));
-    let tokens = try_join_all(tokens).await?;
-    local_api.refresh_attestation(&mut caller).await?;
-    // There are no further await points, so the checks below hold when the response is returned.
-    let state = local_api.cache.current();
-    let now = local_api.identities_for(&state, &caller)?;
-    let svids = identities.iter().zip(tokens);
-    let svids = svids.map(|(identity, token)| {
-        if !is_still_held(&now, identity) {
+        if identities.is_empty() {
             return Err(caller.no_identity());
         }
-        release_token(local_api, &state, identity, token)
-    });
-    Ok(JwtsvidResponse {
-        svids: svids.collect::<Result<_, _>>()?,
-    })
+        let requests = identities
+            .iter()
+            .map(|identity| one(local_api, &issuer, identity, audience));
+        let tokens = try_join_all(requests).await?;
+        if let Some(svids) = release_tokens(local_api, &mut caller, &identities, tokens).await? {
+            return Ok(JwtsvidResponse { svids });
+        }
+    }
+    Err(outdated_tokens())
+}
+
+fn outdated_tokens() -> Status {
+    grpc_status::svid_not_ready("each new token had expired, or its entry or authority had changed")
 }
 
 /// Returns true if the caller still has the identity that it requested.
@@ -146,19 +149,32 @@ pub(super) async fn fetch_delegated_svid(
     audience: &Audience,
     delegator: &SpiffeId,
 ) -> Result<OnBehalfOfToken, Status> {
+    for _ in 0..ATTEMPTS_MAX {
+        let (identity, token) =
+            issue_delegated_token(local_api, caller, audience, delegator).await?;
+        let expires_at = token.expires_at;
+        let released = release_tokens(local_api, caller, &[identity], vec![token]).await?;
+        if let Some(mut svid) = released.into_iter().flatten().next() {
+            svid.spiffe_id = delegator.to_string();
+            return Ok(OnBehalfOfToken { svid, expires_at });
+        }
+    }
+    Err(outdated_tokens())
+}
+
+async fn issue_delegated_token(
+    local_api: &LocalApiState,
+    caller: &AttestedCaller,
+    audience: &Audience,
+    delegator: &SpiffeId,
+) -> Result<(WorkloadIdentity, IssuedToken), Status> {
     let identities = local_api.identities_for(&local_api.cache.current(), caller)?;
     let issuer = RateLimitedIssuer::new(local_api, caller);
     let mut refused = Vec::new();
     for identity in &identities {
-        let asked = issuer.issue_jwt(&identity.entry, audience, Some(delegator));
+        let asked = issuer.issue_jwt(&identity.entry, audience, Some(delegator), Urgency::Normal);
         match fetch_uncached(asked).await {
-            Ok(token) => {
-                let expires_at = token.expires_at;
-                let svid = release_token_now(local_api, caller, identity, token).await?;
-                let spiffe_id = delegator.to_string();
-                let svid = Jwtsvid { spiffe_id, ..svid };
-                return Ok(OnBehalfOfToken { svid, expires_at });
-            }
+            Ok(token) => return Ok((identity.clone(), token)),
             Err(error) if error.code == Code::PermissionDenied => {
                 refused.push(identity.entry.entry.spiffe_id.as_str());
             }
@@ -168,67 +184,60 @@ pub(super) async fn fetch_delegated_svid(
     Err(grpc_status::delegation_not_granted(delegator, &refused))
 }
 
-async fn release_token_now(
+/// Releases a token for each identity. Returns `None` if one has expired, or its entry or authority has changed.
+async fn release_tokens(
     local_api: &LocalApiState,
     caller: &mut AttestedCaller,
-    identity: &WorkloadIdentity,
-    token: IssuedToken,
-) -> Result<Jwtsvid, Status> {
+    identities: &[WorkloadIdentity],
+    tokens: Vec<IssuedToken>,
+) -> Result<Option<Vec<Jwtsvid>>, Status> {
     local_api.refresh_attestation(caller).await?;
+    // There are no further await points, so the checks below hold when the response is returned.
     let state = local_api.cache.current();
-    let now = local_api.identities_for(&state, caller)?;
-    if !is_still_held(&now, identity) {
-        return Err(caller.no_identity());
+    let held = local_api.identities_for(&state, caller)?;
+    let mut svids = Vec::new();
+    for (identity, token) in identities.iter().zip(tokens) {
+        if !is_still_held(&held, identity)
+            || state.is_jwt_authority_withdrawn(&token.authority_id)
+            || token.expires_at <= local_api.now()
+        {
+            local_api
+                .jwt_svid_cache
+                .remove_invalid(&state, local_api.now());
+            return Ok(None);
+        }
+        let entry = &identity.entry.entry;
+        svids.push(Jwtsvid {
+            spiffe_id: entry.spiffe_id.to_string(),
+            svid: token.token,
+            hint: entry.hint.clone(),
+        });
     }
-    release_token(local_api, &state, identity, token)
-}
-
-/// Releases a token to the caller, unless it expired or its authority was withdrawn in the meantime.
-fn release_token(
-    local_api: &LocalApiState,
-    state: &AgentState,
-    asked: &WorkloadIdentity,
-    token: IssuedToken,
-) -> Result<Jwtsvid, Status> {
-    let entry = &asked.entry.entry;
-    if state.is_jwt_authority_withdrawn(&token.authority_id) || token.expires_at <= local_api.now()
-    {
-        local_api
-            .jwt_svid_cache
-            .remove_invalid(state, local_api.now());
-        return Err(grpc_status::svid_not_ready(
-            "its authority has since been removed",
-        ));
-    }
-    Ok(Jwtsvid {
-        spiffe_id: entry.spiffe_id.to_string(),
-        svid: token.token,
-        hint: entry.hint.clone(),
-    })
+    Ok(Some(svids))
 }
 
 /// An issuer with a rate limit per pod or user, because each new token creates a permanent audit event,
-/// and one caller must not starve others.
+/// and one caller must not starve others. A renewal is charged to the caller that caused it.
 #[derive(Debug)]
-struct RateLimitedIssuer<'a> {
-    issuer: &'a dyn SvidIssuer,
-    token_rate_limiter: &'a RateLimiter,
+struct RateLimitedIssuer {
+    issuer: Arc<dyn SvidIssuer>,
+    token_rate_limiter: Arc<RateLimiter>,
     /// The rate limit key for new tokens.
     quota_holder: String,
 }
 
-impl<'a> RateLimitedIssuer<'a> {
-    fn new(local_api: &'a LocalApiState, caller: &AttestedCaller) -> Self {
+impl RateLimitedIssuer {
+    fn new(local_api: &LocalApiState, caller: &AttestedCaller) -> Self {
         Self {
-            issuer: local_api.issuer.as_ref(),
-            token_rate_limiter: &local_api.token_rate_limiter,
+            issuer: Arc::clone(&local_api.issuer),
+            token_rate_limiter: Arc::clone(&local_api.token_rate_limiter),
             quota_holder: caller.jwt_rate_limit_key(),
         }
     }
 }
 
 #[async_trait]
-impl SvidIssuer for RateLimitedIssuer<'_> {
+impl SvidIssuer for RateLimitedIssuer {
     async fn issue_x509(
         &self,
         items: Vec<X509Request>,
@@ -241,22 +250,27 @@ impl SvidIssuer for RateLimitedIssuer<'_> {
         entry: &CachedEntry,
         audience: &Audience,
         person: Option<&SpiffeId>,
+        urgency: Urgency,
     ) -> Result<IssuedToken, IssueError> {
         let taken = self.token_rate_limiter.try_acquire(&self.quota_holder, 1);
         taken.map_err(|wait| IssueError::rate_limited(&self.quota_holder, wait))?;
-        self.issuer.issue_jwt(entry, audience, person).await
+        self.issuer
+            .issue_jwt(entry, audience, person, urgency)
+            .await
     }
 }
 
 async fn one(
     local_api: &LocalApiState,
-    issuer: &RateLimitedIssuer<'_>,
+    issuer: &Arc<RateLimitedIssuer>,
     identity: &WorkloadIdentity,
     audience: &Audience,
 ) -> Result<IssuedToken, Status> {
+    let clock = Arc::clone(&local_api.host.clock);
+    let shared: Arc<dyn SvidIssuer> = Arc::<RateLimitedIssuer>::clone(issuer);
     let issued = local_api
         .jwt_svid_cache
-        .get(issuer, &identity.entry, audience, || local_api.now())
+        .get(&shared, &identity.entry, audience, move || clock.now())
         .await;
     issued.map_err(|error| no_token(local_api, issuer, identity, &error))
 }
@@ -264,7 +278,7 @@ async fn one(
 /// Converts an issuance error into the caller's status.
 fn no_token(
     local_api: &LocalApiState,
-    issuer: &RateLimitedIssuer<'_>,
+    issuer: &RateLimitedIssuer,
     identity: &WorkloadIdentity,
     error: &IssueError,
 ) -> Status {

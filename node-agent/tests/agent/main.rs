@@ -44,6 +44,7 @@ mod reconnection;
 mod refused;
 mod repeatable;
 mod rotation;
+mod routine_events;
 mod sds;
 mod search;
 mod shared_entries;

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use mintmark_identity::spiffe_id::SpiffeId;
-use tokio::sync::Semaphore;
 
 use super::*;
 use crate::{
@@ -12,6 +11,8 @@ use crate::{
     issuer::{IssuedChain, X509Request},
     testing::{at_second, entry, state},
 };
+
+mod renewals;
 
 /// Issues tokens `t1`, `t2`, … from second 100 to 200, when it is let to.
 #[derive(Debug)]
@@ -22,13 +23,17 @@ struct Fake {
 }
 
 impl Fake {
-    fn new() -> Self {
+    fn new() -> Arc<Self> {
         let let_through = Semaphore::new(1_000);
-        Self {
+        Arc::new(Self {
             calls: AtomicUsize::new(0),
             let_through,
             fail: Mutex::new(None),
-        }
+        })
+    }
+
+    fn issuer(self: &Arc<Self>) -> Arc<dyn SvidIssuer> {
+        Arc::<Self>::clone(self)
     }
 
     fn fail(&self, error: Option<IssueError>) {
@@ -54,6 +59,7 @@ impl SvidIssuer for Fake {
         _held: &CachedEntry,
         _audience: &Audience,
         _person: Option<&SpiffeId>,
+        _urgency: Urgency,
     ) -> Result<IssuedToken, IssueError> {
         self.let_through.acquire().await.unwrap().forget();
         let number = self.calls.fetch_add(1, Ordering::SeqCst) + 1;
@@ -70,6 +76,10 @@ impl SvidIssuer for Fake {
     }
 }
 
+fn cache_of(limit: usize) -> JwtSvidCache {
+    JwtSvidCache::new(limit, AgentCache::new(state(Vec::new())), Tasks::new())
+}
+
 fn held() -> CachedEntry {
     let state = state(vec![entry("a", "/a", &["unix:uid:1"])]);
     state.entries.iter().next().unwrap().clone()
@@ -81,19 +91,21 @@ fn audience(values: &[&str]) -> Audience {
 
 async fn get(
     tokens: &JwtSvidCache,
-    fake: &Fake,
+    fake: &Arc<Fake>,
     values: &[&str],
     now: i64,
 ) -> Result<String, IssueError> {
     let got = tokens
-        .get(fake, &held(), &audience(values), move || at_second(now))
+        .get(&fake.issuer(), &held(), &audience(values), move || {
+            at_second(now)
+        })
         .await;
     got.map(|token| token.token)
 }
 
 #[tokio::test]
 async fn a_token_is_kept_per_audience_until_half_of_its_life_is_over() {
-    let (tokens, fake) = (JwtSvidCache::new(10), Fake::new());
+    let (tokens, fake) = (cache_of(10), Fake::new());
     for (values, now, expected) in [
         (&["x"][..], 100, "t1"),
         (&["x"], 149, "t1"),
@@ -111,7 +123,7 @@ async fn a_token_is_kept_per_audience_until_half_of_its_life_is_over() {
 
 #[tokio::test]
 async fn a_cached_token_is_served_during_an_outage_but_not_after_a_denial() {
-    let (tokens, fake) = (JwtSvidCache::new(10), Fake::new());
+    let (tokens, fake) = (cache_of(10), Fake::new());
     get(&tokens, &fake, &["x"], 100).await.unwrap();
     fake.fail(Some(IssueError::no_answer()));
     assert_eq!(get(&tokens, &fake, &["x"], 199).await.unwrap(), "t1");
@@ -119,7 +131,7 @@ async fn a_cached_token_is_served_during_an_outage_but_not_after_a_denial() {
         get(&tokens, &fake, &["x"], 200).await.is_err(),
         "it expired"
     );
-    let (tokens, fake) = (JwtSvidCache::new(10), Fake::new());
+    let (tokens, fake) = (cache_of(10), Fake::new());
     get(&tokens, &fake, &["x"], 100).await.unwrap();
     let denied = IssueError {
         code: tonic::Code::PermissionDenied,
@@ -131,7 +143,7 @@ async fn a_cached_token_is_served_during_an_outage_but_not_after_a_denial() {
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_does_not_answer_costs_a_bounded_wait() {
-    let (tokens, fake) = (JwtSvidCache::new(10), Fake::new());
+    let (tokens, fake) = (cache_of(10), Fake::new());
     get(&tokens, &fake, &["x"], 100).await.unwrap();
     fake.let_through.forget_permits(usize::MAX);
     let begun = tokio::time::Instant::now();
@@ -142,7 +154,7 @@ async fn a_server_that_does_not_answer_costs_a_bounded_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn one_caller_waits_for_a_silent_server_and_the_others_have_the_older_token_at_once() {
-    let (tokens, fake) = (JwtSvidCache::new(10), Fake::new());
+    let (tokens, fake) = (cache_of(10), Fake::new());
     get(&tokens, &fake, &["x"], 100).await.unwrap();
     fake.let_through.forget_permits(usize::MAX);
     let first = get(&tokens, &fake, &["x"], 160);
@@ -165,7 +177,7 @@ async fn one_caller_waits_for_a_silent_server_and_the_others_have_the_older_toke
 
 #[tokio::test]
 async fn callers_who_want_the_same_cause_one_request() {
-    let (tokens, fake) = (JwtSvidCache::new(10), Arc::new(Fake::new()));
+    let (tokens, fake) = (cache_of(10), Fake::new());
     fake.let_through.forget_permits(usize::MAX);
     let ask = || get(&tokens, &fake, &["x"], 100);
     let let_go = async {
@@ -186,7 +198,7 @@ async fn callers_who_want_the_same_cause_one_request() {
 
 #[tokio::test]
 async fn the_cache_is_bounded_and_the_least_used_goes_first() {
-    let (tokens, fake) = (JwtSvidCache::new(2), Fake::new());
+    let (tokens, fake) = (cache_of(2), Fake::new());
     get(&tokens, &fake, &["a"], 100).await.unwrap();
     get(&tokens, &fake, &["b"], 100).await.unwrap();
     get(&tokens, &fake, &["a"], 100).await.unwrap();
@@ -200,7 +212,7 @@ async fn the_cache_is_bounded_and_the_least_used_goes_first() {
 async fn tokens_go_with_their_entry_authority_issuer_time_and_agent() {
     let fake = Fake::new();
     let filled = async || {
-        let tokens = JwtSvidCache::new(10);
+        let tokens = cache_of(10);
         get(&tokens, &fake, &["x"], 100).await.unwrap();
         tokens
     };
@@ -228,7 +240,7 @@ async fn tokens_go_with_their_entry_authority_issuer_time_and_agent() {
 
 #[tokio::test]
 async fn a_workload_with_many_audiences_evicts_only_its_own_tokens() {
-    let (tokens, fake) = (JwtSvidCache::new(3), Fake::new());
+    let (tokens, fake) = (cache_of(3), Fake::new());
     get(&tokens, &fake, &["a"], 100).await.unwrap();
     let busy = CachedEntry {
         entry: Arc::new(entry("busy", "/busy", &["unix:uid:1"])),
@@ -237,7 +249,7 @@ async fn a_workload_with_many_audiences_evicts_only_its_own_tokens() {
     for number in 0..5 {
         let audience = Audience::new(vec![format!("service-{number}")]).unwrap();
         tokens
-            .get(&fake, &busy, &audience, || at_second(100))
+            .get(&fake.issuer(), &busy, &audience, || at_second(100))
             .await
             .unwrap();
     }
