@@ -46,6 +46,7 @@ mod possible_actions;
 mod released_secrets_are_in_the_log;
 mod released_svids_are_in_the_log;
 mod restores_grant_nothing;
+mod routine_steps_fail_no_call;
 mod serials_are_unique;
 mod service_resumes;
 pub mod sinks_miss_nothing;
@@ -189,6 +190,7 @@ impl Invariants {
             Box::<only_withdrawals_take_identities::OnlyWithdrawalsTakeIdentities>::default(),
             Box::<service_resumes::ServiceResumes>::default(),
             Box::new(failing_servers_release_proxies::FailingServersReleaseProxies),
+            Box::new(routine_steps_fail_no_call::RoutineStepsFailNoCall),
             Box::new(doctor_reports_outages::DoctorReportsOutages),
         ];
         Self {

@@ -37,6 +37,7 @@ pub mod server;
 pub mod shell;
 pub mod simulated_instant;
 pub mod situations;
+pub mod token_callers;
 pub mod trace;
 pub mod verifier;
 pub mod witness;

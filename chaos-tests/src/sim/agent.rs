@@ -32,6 +32,7 @@ use super::machine::SimMachine;
 use super::machine_certificate::{self, CERTIFIED_NODE};
 use super::plan::RunParameters;
 use super::server::{API_PORT, TRUST_DOMAIN};
+use super::token_callers::run_token_caller;
 use super::workload;
 use super::world::SharedWorld;
 
@@ -185,22 +186,7 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
             .kept
             .insert(name.clone(), agent.watch_saved_cache_position());
     }
-    let users = if name.starts_with(RACER_PREFIX) {
-        0
-    } else {
-        shape.workloads
-    };
-    for user in 0..users {
-        let life = workload::run_workload(
-            world.clone(),
-            name.clone(),
-            host.clone(),
-            socket.clone(),
-            user,
-            shape.clone(),
-        );
-        tokio::task::spawn_local(life);
-    }
+    start_workloads(&world, &name, &host, &socket, &shape);
     let error = loop {
         if let Ok(error) = timeout(Duration::from_secs(1), agent.wait_for_failure()).await {
             break error;
@@ -218,4 +204,36 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
     // The simulator stops the machine's tasks on return, and consumers have yet to read their last messages.
     tokio::time::sleep(2 * RETRY_DELAY).await;
     Ok(())
+}
+
+fn start_workloads(
+    world: &SharedWorld,
+    name: &str,
+    host: &Host,
+    socket: &Path,
+    shape: &RunParameters,
+) {
+    let users = if name.starts_with(RACER_PREFIX) {
+        0
+    } else {
+        shape.workloads
+    };
+    for user in 0..users {
+        let life = workload::run_workload(
+            world.clone(),
+            name.to_owned(),
+            host.clone(),
+            socket.to_owned(),
+            user,
+            shape.clone(),
+        );
+        tokio::task::spawn_local(life);
+    }
+    if shape.history.is_some() {
+        tokio::task::spawn_local(run_token_caller(
+            world.clone(),
+            name.to_owned(),
+            socket.to_owned(),
+        ));
+    }
 }

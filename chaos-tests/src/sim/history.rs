@@ -52,7 +52,14 @@ pub enum Step {
     NodeTurnover,
     /// A node is banned, and another joins.
     Ban,
+    /// Agents also renew their own SVIDs, or attest again.
     Rotation,
+    /// Each server restarts gracefully, as in an upgrade. One node reaches them only through a load balancer.
+    RollingRestart,
+    /// A running server is removed, and a new one joins.
+    RetiredServer,
+    /// Entries in use are updated, and a backup is created.
+    Administration,
     ReplacedServer,
     Compromise,
     /// All servers but one are lost.
@@ -102,9 +109,28 @@ impl Step {
         )
     }
 
+    /// Whether every Workload API call must succeed during the step, as it must for a new step unless it is listed here.
+    pub fn is_routine(self) -> bool {
+        !self.is_emergency()
+            && !matches!(
+                self,
+                Self::Faults
+                    | Self::Reboot
+                    | Self::HoursOff
+                    | Self::DaysOff
+                    | Self::YearsOff
+                    | Self::ReplacedServer
+                    | Self::WrongNodeClock
+                    | Self::LostObject
+                    | Self::SteadyMonths
+            )
+    }
+
     fn required_feature(self) -> Option<Feature> {
         match self {
-            Self::ReplacedServer => Some(Feature::SeveralServers),
+            Self::ReplacedServer | Self::RollingRestart | Self::RetiredServer => {
+                Some(Feature::SeveralServers)
+            }
             Self::LostObject => Some(Feature::Archive),
             _ => None,
         }

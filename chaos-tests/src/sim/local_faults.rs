@@ -19,6 +19,8 @@ pub enum AttestorFault {
 pub struct LocalFaults {
     /// The machines that this one cannot connect to. They can still connect to it.
     pub rejected_hosts: BTreeSet<String>,
+    /// If any, the first server's address leads to a load balancer for these servers, and no other can be dialled.
+    pub balancer_backends: Vec<String>,
     pub attestor: Option<AttestorFault>,
 }
 

@@ -23,6 +23,7 @@ use turmoil::net::TcpStream;
 
 use super::disk::SimDisk;
 use super::local_faults::SharedLocalFaults;
+use super::server::FIRST_SERVER;
 
 /// The maximum number of bytes that a connection buffers until it is flushed. Signature lengths
 /// vary randomly by a few bytes, and HTTP/2 splits a write above a certain size in two. If each
@@ -60,6 +61,23 @@ impl SimNetwork {
         Box::new(Powered::new(stream, self.disk.clone(), kind))
     }
 
+    async fn dial(&self, address: &Address) -> io::Result<TcpStream> {
+        let backends = self.faults.borrow().balancer_backends.clone();
+        if backends.is_empty() {
+            return TcpStream::connect((address.host(), address.port())).await;
+        }
+        if address.host() == FIRST_SERVER {
+            self.faults
+                .send_modify(|local| local.balancer_backends.rotate_left(1));
+            for backend in backends {
+                if let Ok(stream) = TcpStream::connect((backend.as_str(), address.port())).await {
+                    return Ok(stream);
+                }
+            }
+        }
+        Err(io::ErrorKind::ConnectionRefused.into())
+    }
+
     fn listener(&self, bound: Box<dyn Listener>) -> Box<dyn Listener> {
         Box::new(PoweredListener {
             kind: format!("Answer from {}", bound.local_address()),
@@ -77,8 +95,7 @@ impl Network for SimNetwork {
             host: address.host().to_owned(),
         };
         firewall.check()?;
-        let host = (address.host(), address.port());
-        let stream = gathering(TcpStream::connect(host).await?);
+        let stream = gathering(self.dial(address).await?);
         let mut stream = self.powered(stream, address.host());
         stream.firewall = Some(firewall);
         Ok(stream)

@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ca_server::Server;
+use ca_server::app::{DRAIN_GRACE, RunningServer, error::RunError};
 use ca_server::config::{Config, RawConfig};
 use ca_server::restore::restore_from_survivor;
 use futures_util::future::{OptionFuture, join as join_futures};
@@ -78,7 +79,7 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
     if world.lock().revived.contains_key(&name) {
         return Box::pin(run_revived(world, name, host, config)).await;
     }
-    let mut server = match Server::start(host, config).await {
+    let server = match Server::start(host, config).await {
         Ok(server) => server,
         Err(error) => {
             let reason = format!("did not start: {}", describe_with_causes(&error));
@@ -86,6 +87,16 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
             return Ok(());
         }
     };
+    Box::pin(serve(world, name, shape, server)).await
+}
+
+async fn serve(
+    world: SharedWorld,
+    name: String,
+    shape: RunParameters,
+    mut server: RunningServer,
+) -> turmoil::Result {
+    let is_history = shape.history.is_some();
     let metrics = server.metrics().registry();
     world.lock().server_metrics.insert(name.clone(), metrics);
     world
@@ -111,18 +122,41 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
         server.admin_socket().clone(),
     ));
     let error = tokio::select! {
-        error = server.wait_for_failure() => error,
+        error = wait_for_end(&world, &name, &mut server, is_history) => error,
         () = operator => unreachable!("an operator never leaves"),
         // Another branch would change the order of polling, and so the history of every seed.
         _ = join_futures(probes, OptionFuture::from(load)) => unreachable!("probes never end"),
         () = people => unreachable!("people never leave"),
     };
-    let reason = format!("ended: {}", describe_with_causes(&error));
     world.lock().servers.remove(&name);
-    world.lock().ended.push((name, reason));
-    Box::pin(server.shutdown(Duration::ZERO)).await;
+    if let Some(error) = error {
+        let reason = format!("ended: {}", describe_with_causes(&error));
+        world.lock().ended.push((name.clone(), reason));
+    }
+    let grace = if is_history {
+        DRAIN_GRACE
+    } else {
+        Duration::ZERO
+    };
+    Box::pin(server.shutdown(grace)).await;
+    world.lock().terminating.remove(&name);
     // The simulator freezes a host that returns, but this machine must refuse connections.
     std::future::pending().await
+}
+
+/// Returns the server's failure, or `None` when the operator of a history stops it.
+async fn wait_for_end(
+    world: &SharedWorld,
+    name: &str,
+    server: &mut RunningServer,
+    is_history: bool,
+) -> Option<RunError> {
+    let terminated = world.wait_for(|inner| inner.terminating.contains(name).then_some(()));
+    tokio::select! {
+        biased;
+        error = server.wait_for_failure() => Some(error),
+        () = terminated, if is_history => None,
+    }
 }
 
 /// Recovers a removed server into a cluster of its own, which neither the invariants nor the operator see.

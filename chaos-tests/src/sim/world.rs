@@ -28,6 +28,7 @@ use super::operator::OperatorOrder;
 use super::partner::PartnerState;
 use super::server::FIRST_SERVER;
 use super::shell::Terminal;
+use super::token_callers::TokenCallers;
 use super::trace::EventTrace;
 use super::verifier::VerifierState;
 use super::witness::WitnessSetup;
@@ -92,6 +93,9 @@ pub struct WorldState {
     pub founder: Option<String>,
     /// Machines that run a shell, but not their server.
     pub stopped: BTreeSet<String>,
+    /// Servers that were asked to shut down gracefully, until they have.
+    pub terminating: BTreeSet<String>,
+    pub token_callers: TokenCallers,
     pub terminal: Terminal,
     /// Why an agent has exited, or why the servers refuse it, by machine.
     pub agent_errors: BTreeMap<String, String>,

@@ -4,6 +4,7 @@ mod backups;
 mod disasters;
 mod growth;
 mod machines;
+mod maintenance;
 mod nodes;
 mod outsiders;
 mod permanence;
@@ -129,6 +130,9 @@ impl Simulation<'_> {
         if step.is_emergency() {
             self.world.lock().verifier.suspend();
         }
+        if step.is_routine() {
+            self.start_token_callers()?;
+        }
         match step {
             Step::Faults => self.inject_faults(),
             Step::Reboot => self.switch_off_for(Duration::ZERO),
@@ -138,6 +142,9 @@ impl Simulation<'_> {
             Step::NodeTurnover => self.replace_node(),
             Step::Ban => self.ban_and_replace_node(),
             Step::Rotation => self.rotate(),
+            Step::RollingRestart => self.restart_servers_in_turn(),
+            Step::RetiredServer => self.retire_server(),
+            Step::Administration => self.administer(),
             Step::ReplacedServer => self.replace_server(),
             Step::Compromise => self.respond_to_compromise(),
             Step::Recovery => self.recover(),
@@ -194,6 +201,7 @@ impl Simulation<'_> {
     }
 
     fn finish_step(&mut self) -> Checked {
+        self.stop_token_callers()?;
         self.restore_service()?;
         self.check_workloads_match_entries()?;
         if std::mem::take(&mut self.invariants.is_service_suspended) {

@@ -24,6 +24,7 @@ impl Simulation<'_> {
         self.run_order(OperatorOrder::Ban { agent })?;
         // The ban must reach the consumers meanwhile.
         self.run_for(Duration::from_secs(2))?;
+        self.stop_token_callers()?;
         self.check_and_forget_calls()?;
         self.replace_node()
     }
