@@ -62,6 +62,9 @@ pub enum WebAddressError {
     /// The text is not an HTTP or HTTPS URL.
     #[error("is not an address such as https://www.example.org/path")]
     Malformed,
+    /// The port is not a 16-bit number.
+    #[error("has an invalid port: use a number up to 65535")]
+    InvalidPort,
     /// The URL contains a user name or password.
     #[error("contains a user name; put credentials in a separate file")]
     ContainsCredentials,
@@ -99,7 +102,12 @@ fn read(text: &str) -> Result<(Uri, Address, bool), WebAddressError> {
         Some("http") => false,
         _ => return Err(WebAddressError::Malformed),
     };
-    let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+    // `port_u16` does not distinguish an invalid port from a missing one.
+    let port = match authority.as_str().strip_prefix(authority.host()) {
+        Some("" | ":") if is_https => 443,
+        Some("" | ":") => 80,
+        _ => uri.port_u16().ok_or(WebAddressError::InvalidPort)?,
+    };
     let host = authority.host().trim_matches(['[', ']']);
     let place = Address::new(host, port).map_err(|_| WebAddressError::Malformed)?;
     Ok((uri, place, is_https))
@@ -181,6 +189,7 @@ mod tests {
     fn an_address_is_encrypted_or_on_this_machine_and_its_query_is_never_shown() {
         for (text, shown) in [
             ("https://siem/in?token=x", "https://siem:443/in"),
+            ("https://[::1]:/in", "https://[::1]:443/in"),
             ("https://siem:9428", "https://siem:9428/"),
             ("http://127.0.0.1:80/", "http://127.0.0.1:80/"),
             ("http://[::1]:9428/a", "http://[::1]:9428/a"),
@@ -191,6 +200,8 @@ mod tests {
         for (text, fault) in [
             ("", WebAddressError::Malformed),
             ("siem:9428", WebAddressError::Malformed),
+            ("https://siem:80888/in", WebAddressError::InvalidPort),
+            ("https://[::1]:8O88/in", WebAddressError::InvalidPort),
             ("/in", WebAddressError::Malformed),
             ("ftp://siem/in", WebAddressError::Malformed),
             ("http://siem/in", WebAddressError::InsecureScheme),
