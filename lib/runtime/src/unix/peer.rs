@@ -130,7 +130,15 @@ pub(crate) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
         // Kernels older than Linux 6.5.
         Err(Errno::ENOPROTOOPT | Errno::EOPNOTSUPP) => match pid.map(ProcEntry::open) {
             Some(Ok(entry)) => Arc::new(entry),
-            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            // With `hidepid`, the user ID still authenticates an operator, but the process cannot be attested.
+            Some(Err(error))
+                if !matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
+                ) =>
+            {
+                return Err(error);
+            }
             _ => Arc::new(ExitedProcess),
         },
         Err(error) => return Err(error.into()),
