@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
 use nix::sys::resource::{Resource, setrlimit};
-use nix::sys::socket::{Backlog, getsockopt, sockopt};
+use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, getsockopt, socket, sockopt};
 use nix::time::ClockId;
+use nix::unistd::getpid;
 use rustix::fs::inotify;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
@@ -91,10 +92,24 @@ pub(crate) fn pin_file(path: &Path, flags: OFlag) -> io::Result<(File, PathBuf)>
     Ok((file, pinned))
 }
 
-/// Returns the PID, UID and GID of the process that connected a Unix socket.
+/// Returns the PID, UID and GID of the process that connected a Unix socket. The PID is 0 if it is unknown.
 pub(crate) fn peer_credentials(socket: BorrowedFd<'_>) -> nix::Result<(i32, u32, u32)> {
     let peer = getsockopt(&socket, sockopt::PeerCredentials)?;
-    Ok((peer.pid(), peer.uid(), peer.gid()))
+    let is_unknown = peer.pid() == getpid().as_raw() && invents_peers()?;
+    let pid = if is_unknown { 0 } else { peer.pid() };
+    Ok((pid, peer.uid(), peer.gid()))
+}
+
+/// Returns true if even an unconnected socket has a peer. Older versions of gVisor report the asking process for every
+/// socket, which would give each workload the agent's own selectors.
+fn invents_peers() -> nix::Result<bool> {
+    let unconnected = socket(
+        AddressFamily::Unix,
+        SockType::Stream,
+        SockFlag::SOCK_CLOEXEC,
+        None,
+    )?;
+    Ok(getsockopt(&unconnected, sockopt::PeerCredentials)?.pid() != 0)
 }
 
 /// Returns a pidfd for the process that connected a Unix socket.
