@@ -44,8 +44,7 @@ use mintmark_runtime::telemetry::flush_log;
 use mintmark_svid_files as svid_files;
 use tokio::runtime::Builder;
 
-#[cfg(feature = "daemons")]
-const AGENT_WORKER_THREADS_MAX: usize = 2;
+const WORKER_THREADS_MAX: usize = 2;
 
 /// Parses the command line. Directory flags override socket variables, which may refer to another cluster. A selected
 /// local cluster overrides a remote cluster that is set only in the environment.
@@ -151,18 +150,18 @@ pub fn main() -> ExitCode {
     if !is_plugin {
         let arguments: Vec<_> = std::env::args_os().skip(1).collect();
         if let Some(args) = daemons::agent_startup::parse(&arguments) {
-            return execute_on(agent_runtime(), daemons::agent_startup::run(args));
+            return execute_on(small_runtime(), daemons::agent_startup::run(args));
         }
     }
     parse_and_execute(is_plugin)
 }
 
-/// The agent is mostly idle, so one worker thread per core would only waste stack and heap memory on large nodes.
-#[cfg(feature = "daemons")]
-fn agent_runtime() -> Builder {
+/// Only the server can use a thread for each core. On a large node, the others would waste memory, and exceed the task
+/// limit of a container.
+fn small_runtime() -> Builder {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut runtime = Builder::new_multi_thread();
-    runtime.worker_threads(cores.min(AGENT_WORKER_THREADS_MAX));
+    runtime.worker_threads(cores.min(WORKER_THREADS_MAX));
     runtime
 }
 
@@ -177,7 +176,7 @@ fn parse_and_execute(is_plugin: bool) -> ExitCode {
     }
     if is_plugin {
         return match kubectl::PluginCli::try_parse() {
-            Ok(cli) => execute(cli.options.color, kubectl::run(cli)),
+            Ok(cli) => execute(small_runtime(), cli.options.color, kubectl::run(cli)),
             Err(error) => report_usage(&error),
         };
     }
@@ -189,7 +188,16 @@ fn parse_and_execute(is_plugin: bool) -> ExitCode {
                 svid_files::child::supervise_self(&*disk),
             )
         }
-        Ok(cli) => execute(cli.global.color, async { run(cli, Host::os()).await }),
+        Ok(cli) => {
+            let runtime = match cli.command {
+                #[cfg(feature = "daemons")]
+                Command::Server(_) => Builder::new_multi_thread(),
+                _ => small_runtime(),
+            };
+            execute(runtime, cli.global.color, async {
+                run(cli, Host::os()).await
+            })
+        }
         Err(error) => report_usage(&error),
     }
 }
@@ -214,13 +222,17 @@ fn report_usage(error: &clap::Error) -> ExitCode {
 }
 
 /// Runs a command to completion and reports its outcome.
-fn execute(color: Color, command: impl Future<Output = Result<u8, Failure>>) -> ExitCode {
+fn execute(
+    runtime: Builder,
+    color: Color,
+    command: impl Future<Output = Result<u8, Failure>>,
+) -> ExitCode {
     match color {
         Color::Auto => {}
         Color::Always => anstream::ColorChoice::Always.write_global(),
         Color::Never => anstream::ColorChoice::Never.write_global(),
     }
-    execute_on(Builder::new_multi_thread(), command)
+    execute_on(runtime, command)
 }
 
 fn execute_on(
