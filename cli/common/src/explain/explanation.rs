@@ -370,7 +370,7 @@ impl Explanation {
             }
             (near, false) => {
                 let near = near.map_or_else(String::new, |near| format!("; {near}"));
-                format!("no entry matches on this node, and no server is reachable{near}")
+                format!("no entry matches on this node{near}")
             }
         }
     }

@@ -74,7 +74,10 @@ fn an_entry_that_hangs_elsewhere_is_told_before_one_that_nearly_matches() {
     let explained: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(explained["server_asked"], false);
     let verdict = explained["verdict"].as_str().unwrap();
-    assert!(verdict.contains("no server is reachable"), "{verdict}");
+    assert!(
+        verdict.contains("no entry matches on this node"),
+        "{verdict}"
+    );
 }
 
 #[test]
