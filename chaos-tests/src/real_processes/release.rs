@@ -81,6 +81,7 @@ fn build(commit: &str, folder: &Path, to: &Path) {
         .env_remove("RUSTC_WORKSPACE_WRAPPER")
         .current_dir(&source));
     std::fs::copy(folder.join("target/debug/mintmark"), to).unwrap();
+    std::fs::remove_dir_all(folder.join("target")).unwrap();
 }
 
 fn run(command: &mut Command) {
