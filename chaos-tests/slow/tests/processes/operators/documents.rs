@@ -20,7 +20,7 @@ use crate::processes::operators::without_root;
 /// Lines that are not run.
 const STOOD_IN: [&str; 6] = [
     "git clone <this repository> mintmark && cd mintmark",
-    "cargo test --workspace",
+    ".ci/test",
     "cargo install --path cli --locked",
     "cargo install --git REPOSITORY --locked mintmark",
     "curl -fsSLO REPOSITORY/raw/HEAD/deploy/install.sh",
