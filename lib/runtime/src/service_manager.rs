@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use nix::{errno::Errno, libc};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use sd_notify::NotifyState;
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
@@ -173,32 +173,11 @@ async fn send(path: &Path, state: &[NotifyState<'_>], descriptor: Option<RawFd>)
         .await
 }
 
-#[expect(unsafe_code, reason = "the standard library cannot pass descriptors")]
 fn send_descriptor(socket: &UnixDatagram, text: &str, descriptor: RawFd) -> io::Result<()> {
-    const SIZE: u32 = RawFd::BITS / 8;
-    let mut data = libc::iovec {
-        iov_base: text.as_ptr().cast_mut().cast(),
-        iov_len: text.len(),
-    };
-    // SAFETY: zero is valid for both C structures, two headers have room for one header and a descriptor, and all
-    // buffers outlive the call, which only reads them.
-    let sent = unsafe {
-        let mut control: [libc::cmsghdr; 2] = std::mem::zeroed();
-        let header = control.as_mut_ptr();
-        (*header).cmsg_level = libc::SOL_SOCKET;
-        (*header).cmsg_type = libc::SCM_RIGHTS;
-        (*header).cmsg_len = libc::CMSG_LEN(SIZE) as _;
-        libc::CMSG_DATA(header)
-            .cast::<RawFd>()
-            .write_unaligned(descriptor);
-        let mut message: libc::msghdr = std::mem::zeroed();
-        message.msg_iov = &raw mut data;
-        message.msg_iovlen = 1;
-        message.msg_control = header.cast();
-        message.msg_controllen = libc::CMSG_SPACE(SIZE) as _;
-        libc::sendmsg(socket.as_raw_fd(), &raw const message, 0)
-    };
-    Errno::result(sent)?;
+    let data = [io::IoSlice::new(text.as_bytes())];
+    let descriptors = [descriptor];
+    let rights = [ControlMessage::ScmRights(&descriptors)];
+    sendmsg::<()>(socket.as_raw_fd(), &data, &rights, MsgFlags::empty(), None)?;
     Ok(())
 }
 
