@@ -270,16 +270,24 @@ impl<S: ReplicatedState> Consensus<S> {
     /// On slow links, waits briefly for [`Self::state_age`] to fall within `limit`. Returns true if it waited, in which
     /// case the state may have changed. Never waits on a LAN.
     pub async fn wait_for_state_within(&self, limit: Duration) -> bool {
-        self.wait_for_age(Self::state_age, limit).await
+        self.wait_for_age(Self::state_age, limit, Duration::ZERO)
+            .await
     }
 
-    /// Like [`Self::wait_for_state_within`], but for [`Self::time_since_quorum`].
+    /// Like [`Self::wait_for_state_within`], but for [`Self::time_since_quorum`], and also on a LAN: a new leader can
+    /// commit before its first heartbeat is confirmed.
     pub async fn wait_for_quorum_within(&self, limit: Duration) -> bool {
-        self.wait_for_age(Self::time_since_quorum, limit).await
+        self.wait_for_age(Self::time_since_quorum, limit, limit / 2)
+            .await
     }
 
-    async fn wait_for_age(&self, age: fn(&Self) -> Option<Duration>, limit: Duration) -> bool {
-        let (began, patience) = (self.now(), self.extend_timeout(Duration::ZERO));
+    async fn wait_for_age(
+        &self,
+        age: fn(&Self) -> Option<Duration>,
+        limit: Duration,
+        lan_patience: Duration,
+    ) -> bool {
+        let (began, patience) = (self.now(), self.extend_timeout(lan_patience));
         let mut has_waited = false;
         while age(self).is_none_or(|age| age > limit) && self.now().since(began) < patience {
             tokio::time::sleep(READ_RETRY_PAUSE).await;

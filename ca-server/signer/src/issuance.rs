@@ -389,7 +389,7 @@ impl SvidIssuer {
         outcomes: BTreeMap<usize, Result<Committed<P>, IssueError>>,
         sign: impl Fn(Committed<P>, &mut X509SvidVerifier<'_>, Timestamp) -> Result<S, ReleaseError>,
     ) -> Vec<Result<S, IssueError>> {
-        // On a long link, retransmissions can make a follower stale for a moment, even just after it applied the intents.
+        // An election or retransmissions can make a server stale for a moment, even just after it applied the intents.
         if outcomes.values().any(Result::is_ok) {
             self.consensus
                 .wait_for_quorum_within(QUORUM_CONTACT_AGE_MAX)
