@@ -170,6 +170,27 @@ fn a_command_inherits_signal_actions_masks_and_descriptors() {
 }
 
 #[test]
+fn dev_reports_a_servers_exit_although_it_inherits_an_ignored_sigchld() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = || {
+        Command::new("env")
+            .arg("--ignore-signal=CHLD")
+            .arg(binary::mintmark_binary())
+            .args(["dev", "--dir"])
+            .arg(directory.path())
+            .args(["--exec", "--", "true"])
+            .output()
+            .unwrap()
+    };
+    assert!(run().status.success());
+    let config = directory.path().join("config/server-1.toml");
+    let text = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(config, text + "unknown_key = 1\n").unwrap();
+    let error = String::from_utf8(run().stderr).unwrap();
+    assert!(error.contains("server-1 exited"), "{error}");
+}
+
+#[test]
 fn the_exit_status_is_the_commands() {
     let test = Wrappers::new();
     for (command, code) in [("./missing", 127), ("./db", 126)] {

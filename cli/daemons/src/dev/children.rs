@@ -11,6 +11,7 @@ use std::time::Duration;
 use mintmark_client::failure::Failure;
 use mintmark_proto::code;
 use tokio::process::{Child, ChildStdin, Command};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// How long a daemon may take to drain before it is killed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,6 +45,8 @@ impl DaemonProcess {
         let failed = |e: &std::io::Error| {
             Failure::new(code::SPAWN_FAILED, format!("cannot start {name}")).with_cause(e)
         };
+        // If `SIGCHLD` stayed ignored, the kernel would discard the exit status. The handler outlives this listener.
+        drop(signal(SignalKind::child()).map_err(|e| failed(&e))?);
         let kept = log.try_clone().map_err(|e| failed(&e))?;
         let binary = std::env::current_exe().map_err(|e| failed(&e))?;
         let mut child = Command::new(binary)
