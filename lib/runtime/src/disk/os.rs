@@ -91,11 +91,7 @@ impl Disk for OsDisk {
     }
 
     fn append(&self, path: &Path, content: &[u8]) -> io::Result<()> {
-        let mut file = OpenOptions::new()
-            .append(true)
-            .create(true)
-            .mode(MODE_SECRET)
-            .open(path)?;
+        let mut file = open_or_create(OpenOptions::new().append(true), path)?;
         // Sync the directory whenever the file is empty: an earlier append may have created it and then failed.
         let was_empty = file.metadata()?.len() == 0;
         file.write_all(content)?;
@@ -370,15 +366,22 @@ fn change_owner_recursively(path: &Path, owner: FileOwner) -> io::Result<()> {
     std::os::unix::fs::chown(&itself, Some(owner.uid), Some(owner.gid))
 }
 
-/// Opens a file, creating it with owner-only access if necessary.
 fn open_secret(path: &Path) -> io::Result<File> {
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(MODE_SECRET)
-        .open(path)
+    open_or_create(OpenOptions::new().read(true).write(true), path)
+}
+
+/// Opens a file, creating it with owner-only access if necessary.
+fn open_or_create(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    match options.open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        opened => return opened,
+    }
+    let file = options.create(true).mode(MODE_SECRET).open(path)?;
+    // A umask such as 0277 would keep the owner from opening the file again.
+    if file.metadata()?.mode() & MODE_SECRET != MODE_SECRET {
+        file.set_permissions(Permissions::from_mode(MODE_SECRET))?;
+    }
+    Ok(file)
 }
 
 /// Evicts a file's clean pages from the page cache. After a failed sync, these pages hold data that never reached the
