@@ -31,6 +31,11 @@ pub fn is_booted_with_systemd() -> bool {
     sd_notify::booted().unwrap_or(false)
 }
 
+/// Reports that a command without readiness conditions has started, which releases the units that are ordered after it.
+pub async fn report_started() {
+    send_notification(&[NotifyState::Ready]).await;
+}
+
 /// Sends notifications for one process. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceManager {
