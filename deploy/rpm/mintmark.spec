@@ -45,6 +45,8 @@ fi
 
 %preun
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
+  systemctl stop 'mintmark-export@*.service'
+  systemctl disable mintmark-export@.service
   systemctl disable --now mintmark-agent.service mintmark-server.service
 fi
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 
 use clap::Args;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{join_all, try_join, try_join_all};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_client::LocalBoxFuture;
@@ -20,7 +20,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
 use mintmark_proto::code;
 use mintmark_runtime::disk::FileOwner;
-use mintmark_runtime::{accounts, config};
+use mintmark_runtime::{accounts, config, service_manager};
 use mintmark_workload_api::client::x509::X509Update;
 use nix::sys::signal::Signal;
 use nix::unistd::Uid;
@@ -31,6 +31,7 @@ use crate::agent_sources::{AgentSources, x509_source};
 use crate::file_layout::{FileLayout, FileOptions};
 use crate::pkcs12::JAVA_DEFAULT_PASSWORD;
 use crate::reload::ReloadAction;
+use crate::startup::wait_until_started;
 use crate::svid_file_updater::{ExportTarget, SvidFileUpdater};
 
 /// How long `--once` waits for an identity.
@@ -187,15 +188,22 @@ pub fn run(args: ExportArgs, context: &Context) -> LocalBoxFuture<'_, Result<(),
             return first.map_or(Ok(()), Err);
         }
         let sources = AgentSources::connect(context)?;
-        let kept = keepers.map(|keeper| {
+        let mut stages = Vec::new();
+        let kept = try_join_all(keepers.map(|keeper| {
+            stages.push(keeper.watch_startup());
             let keeper = if others {
                 keeper.retry_first_write()
             } else {
                 keeper
             };
             keeper.run(&sources)
-        });
-        try_join_all(kept).await.map(drop)
+        }));
+        let started = async {
+            wait_until_started(stages).await;
+            service_manager::report_started().await;
+            Ok(())
+        };
+        try_join(kept, started).await.map(drop)
     })
 }
 

@@ -19,6 +19,7 @@ mod pkcs12;
 mod published_files;
 pub mod reload;
 pub mod run;
+mod startup;
 pub mod svid_file_updater;
 pub mod temporary;
 mod wanted_identities;

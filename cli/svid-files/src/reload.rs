@@ -69,7 +69,7 @@ impl ReloadAction {
                 let mut command = Command::new("systemctl");
                 // This restarts a unit that cannot reload, and ignores one that is not running.
                 command.args(["try-reload-or-restart", "--", unit]);
-                let line = format!("systemctl reload {unit}");
+                let line = format!("systemctl try-reload-or-restart {unit}");
                 run(command, &line, directory, COMMAND_TIMEOUT).await
             }
             Self::Signal { signal, pid_file } => {
@@ -103,6 +103,8 @@ async fn run(
     let output = output.map_or_else(|_| Stdio::null(), Stdio::from);
     command
         .env(EXPORT_DIR_VARIABLE, directory)
+        // Only this process reports to the export's unit.
+        .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .stdout(output)
         // Use a new process group, so that the command's children are killed with it.

@@ -23,12 +23,14 @@ use mintmark_workload_api::client::x509::X509Update;
 use mintmark_workload_api::error::ClientError;
 use mintmark_workload_api::source::x509::X509Context;
 use mintmark_workload_api::source::{Event, Watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::agent_sources::AgentSources;
 use super::file_layout::FileLayout;
 use super::published_files::PublishedFiles;
 use super::reload::{ReloadAction, ReloadHistory};
+use super::startup::StartupStage;
 use super::wanted_identities::{WantedIdentities, why_unusable};
 
 /// Initial delay between retries.
@@ -76,6 +78,7 @@ pub struct SvidFileUpdater<'a> {
     warnings: RetryWarnings,
     retry_first_write: bool,
     backoff: Backoff,
+    startup: watch::Sender<StartupStage>,
 }
 
 impl<'a> SvidFileUpdater<'a> {
@@ -101,7 +104,20 @@ impl<'a> SvidFileUpdater<'a> {
             warnings: RetryWarnings::default(),
             retry_first_write: false,
             backoff: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
+            startup: watch::Sender::new(StartupStage::NoFiles),
         }
+    }
+
+    pub(crate) fn watch_startup(&self) -> watch::Receiver<StartupStage> {
+        if self
+            .context
+            .host
+            .disk
+            .is_file(&self.target.directory.join("svid.pem"))
+        {
+            self.startup.send_replace(StartupStage::HasFiles);
+        }
+        self.startup.subscribe()
     }
 
     /// Retries even if the first write fails, for use when other targets share the process.
@@ -157,6 +173,12 @@ impl<'a> SvidFileUpdater<'a> {
                 Err(failure) if !self.written && !self.retry_first_write => return Err(failure),
                 Err(failure) => self.retry_later(&failure),
                 Ok(()) => self.start_reload(),
+            }
+            if self.written {
+                self.startup.send_replace(match self.running_reload {
+                    Some(_) => StartupStage::HasFiles,
+                    None => StartupStage::Notified,
+                });
             }
         }
     }

@@ -3,7 +3,6 @@ dev
 follow guides/client 'Install'
 follow guides/brokers 'Authorize a broker'
 follow guides/linkerd 'Give the proxy an identity'
-follow guides/certificate-files 'One service for all applications'
 follow guides/certificate-files 'nginx'
 register acme/postgres
 follow guides/cli 'Lists'

@@ -31,6 +31,7 @@
           if systemctl is-failed --quiet mintmark-agent; then exit 1; fi
           sleep 1
         done
+        systemctl try-restart --no-block 'mintmark-export@*.service'
         {% endif %}
   register: _mintmark_restart
   changed_when: true
