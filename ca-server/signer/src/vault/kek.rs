@@ -314,16 +314,21 @@ fn read_optional(disk: &dyn Disk, path: &Path) -> Result<Option<Zeroizing<Vec<u8
     }
 }
 
+/// The default that lets a unit start without the file of a credential that has a path. systemd rejects an empty one.
+const MISSING_CREDENTIAL: &[u8] = b"\n";
+
 fn read_key(
     disk: &dyn Disk,
     path: &Path,
-    check_mode: bool,
+    is_plain_file: bool,
 ) -> Result<Option<SecretBytes>, KekError> {
     let Some(bytes) = read_optional(disk, path)? else {
         return Ok(None);
     };
-    if check_mode {
+    if is_plain_file {
         check_private(disk, path)?;
+    } else if bytes.as_slice() == MISSING_CREDENTIAL {
+        return Ok(None);
     }
     let key = parse_key(&bytes).ok_or_else(|| KekError::WrongKeyLength {
         path: path.to_owned(),
@@ -364,6 +369,8 @@ fn read_passphrase(
     };
     if matches!(source, PassphraseSource::File(_)) {
         check_private(disk, path)?;
+    } else if bytes.as_slice() == MISSING_CREDENTIAL {
+        return Ok(None);
     }
     Ok(Some(trim_passphrase(&bytes)))
 }

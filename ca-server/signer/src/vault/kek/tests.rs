@@ -114,6 +114,8 @@ fn an_absent_kek_is_no_error_and_a_wrong_one_is() {
             .unwrap()
             .is_none()
     );
+    let empty = KekSource::SystemdCredential(place.write("empty", b"\n", 0o400));
+    assert!(place.open(&empty).unwrap().is_none());
     let wrong = KekSource::File(place.write("wrong", &[2; 32], 0o600));
     assert!(matches!(place.open(&wrong), Err(KekError::WrongKey { .. })));
 }
