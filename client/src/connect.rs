@@ -307,6 +307,11 @@ async fn first_responsive(mut channels: Vec<Channel>) -> Option<Channel> {
 
 /// Returns the advice for an unreachable daemon socket.
 fn unreachable_advice(flag: &str, error: Option<ErrorKind>) -> String {
+    if error == Some(ErrorKind::PermissionDenied) {
+        return format!(
+            "run the command with sudo or as the daemon's user, or specify another socket with {flag}"
+        );
+    }
     let usual = format!(
         "check that it is running and that you have permission to open its socket, or specify another \
              socket with {flag}"
