@@ -122,7 +122,9 @@ impl ClientContext {
             uid: found.uid(),
             gid: found.gid(),
         };
-        self.write_with_owner(Some(owner), path, secret.as_bytes(), MODE_SECRET)
+        // Only root can give a file away.
+        let owner = nix::unistd::geteuid().is_root().then_some(owner);
+        self.write_with_owner(owner, path, secret.as_bytes(), MODE_SECRET)
     }
 }
 

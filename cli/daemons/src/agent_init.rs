@@ -28,8 +28,9 @@ use node_agent::config::AttestationEvidence;
 use serde::Serialize;
 
 use crate::daemon::{self, RunArgs};
-use crate::init::server_config_file::write_config;
-use crate::service::{RunMode, SetupArgs, StartingDaemon, prepare_manual_start};
+use crate::daemon_state::start_over_advice;
+use crate::init::server_config_file::{rewrite_config, write_config};
+use crate::service::{RunMode, SetupArgs, StartingDaemon, check_pin, prepare_manual_start};
 
 /// Arguments of `mintmark agent init`.
 #[derive(Debug, Args)]
@@ -140,6 +141,7 @@ pub fn run(args: InitArgs, context: &Context) -> LocalBoxFuture<'_, Result<u8, F
             !is_there && args.method().is_none(),
             context,
         )?;
+        check_pin(args.pin.trim_start_matches("sha256:"))?;
         if is_there {
             keep(&args, &paths, context).await?;
         } else {
@@ -189,7 +191,7 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
         let what = format!("{path} already exists, for an agent of {there}");
         return Err(Failure::new(code::ALREADY_CONFIGURED, what)
             .with_reason("nothing was changed")
-            .with_next_step("to start over, move or delete the file"));
+            .with_next_step(start_over_advice(DaemonRole::Agent, paths, context)));
     }
     let configured = match &config.evidence {
         AttestationEvidence::Method(method) => method.attestor(&context.host).method(),
@@ -199,7 +201,7 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
         let what = format!("{path} already exists, for an agent that attests with {configured}");
         return Err(Failure::new(code::ALREADY_CONFIGURED, what)
             .with_reason("nothing was changed")
-            .with_next_step("to start over, move or delete the file"));
+            .with_next_step(start_over_advice(DaemonRole::Agent, paths, context)));
     }
     check_options_match(args, file, context)?;
     let has_token = args.token.is_some() || args.token_file.is_some();
@@ -220,7 +222,8 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
     {
         print_note(&format!(
             "warning: --server is ignored, because {path} lists different servers. To change them, edit \
-             `server_addresses` in that file"
+             `server_addresses` in that file, and {}",
+            DaemonRole::Agent.restart_command(file)
         ));
     }
     let pin = args.pin.trim_start_matches("sha256:").to_ascii_lowercase();
@@ -236,14 +239,14 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
         return Err(Failure::new(code::ALREADY_CONFIGURED, what)
             .with_reason("nothing was changed")
             .with_next_step(format!(
-                "if the key was replaced: {stop}, then rerun the command"
+                "if the key was replaced or the first pin was wrong: {stop}, then rerun the command"
             )));
     }
     let mut text = context.read_text(file)?;
     if let Some(at) = text.to_ascii_lowercase().find(&pinned) {
         text.replace_range(at..at.saturating_add(pinned.len()), &pin);
     }
-    context.write(file, &text, 0o644)?;
+    rewrite_config(file, &text, context)?;
     print_note(&format!(
         "{path} now pins the new trust-domain key; the rest is unchanged"
     ));

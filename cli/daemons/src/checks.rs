@@ -11,6 +11,7 @@ pub mod certificate_names;
 pub mod certificates;
 mod denied_agent;
 pub mod development;
+mod exports;
 mod founding;
 mod google_azure;
 mod kek_credential;
@@ -21,6 +22,7 @@ pub mod named_files;
 mod output_paths;
 mod server_file;
 pub mod server_files;
+pub mod start_obstacles;
 mod unit_access;
 pub mod upstream;
 mod workloads;
@@ -29,7 +31,7 @@ use std::path::Path;
 
 use ca_server::config::Config;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
 use mintmark_client::connect::{send_request, socket_channel};
 use mintmark_client::shell::quote_path;
 use mintmark_doctor::check_cluster;
@@ -38,6 +40,9 @@ use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_proto::mintmark::agentadmin::v1 as admin;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
 use node_agent::config::AttestationEvidence;
+
+use crate::systemd_unit::UnitStatus;
+use crate::unit_log::{last_problem, split_next_step};
 
 pub use self::agent::check_attestation_evidence;
 pub use self::server_file::check_server_config;
@@ -80,7 +85,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
         Err(_) if is_full => findings.push(disk_full_finding().about(name)),
         Err(error) => {
             let stopped = founding::lost_data_finding(&config, &**disk)
-                .unwrap_or_else(|| not_running_finding(DaemonRole::Server, path, &error));
+                .unwrap_or_else(|| not_running_finding(DaemonRole::Server, path, &error, context));
             findings.push(stopped.about(name));
         }
         Ok(channel) => {
@@ -149,8 +154,9 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     if let Err(error) = context.host.network.connect_unix(socket).await {
         let needs_token = !matches!(config.evidence, AttestationEvidence::Method(_));
         let denied = denied_agent::finding(path, needs_token, &context.host);
-        findings
-            .push(denied.unwrap_or_else(|| not_running_finding(DaemonRole::Agent, path, &error)));
+        findings.push(
+            denied.unwrap_or_else(|| not_running_finding(DaemonRole::Agent, path, &error, context)),
+        );
     } else {
         let restart = DaemonRole::Agent.restart_command(path);
         let mut client = AgentAdminClient::new(socket_channel(&context.host, socket));
@@ -161,7 +167,8 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
         }
     }
     let named = findings.into_iter().map(|finding| finding.about("agent"));
-    named.collect()
+    let exports = is_systemd_service(path).then(|| exports::findings(disk));
+    named.chain(exports.unwrap_or_default()).collect()
 }
 
 /// Returns the paths that must be accessible only to the server's user.
@@ -180,7 +187,12 @@ fn invalid_config_finding(path: &Path, error: &dyn std::error::Error) -> Finding
         .fix(format!("mintmark config check {}", quote_path(path)))
 }
 
-fn not_running_finding(role: DaemonRole, path: &Path, error: &std::io::Error) -> Finding {
+fn not_running_finding(
+    role: DaemonRole,
+    path: &Path,
+    error: &std::io::Error,
+    context: &Context,
+) -> Finding {
     if error.kind() == std::io::ErrorKind::PermissionDenied {
         let what = format!(
             "the {} was not checked: permission denied on its admin socket",
@@ -188,10 +200,31 @@ fn not_running_finding(role: DaemonRole, path: &Path, error: &std::io::Error) ->
         );
         return Finding::new("running", Severity::Warning, what).fix("sudo mintmark doctor");
     }
-    let what = format!("the {} is not running", role.name());
+    let mut what = format!("the {} is not running", role.name());
+    let mut fix = role.start_command(path);
+    if let Some(obstacle) = start_obstacles::find(role, path, &context.host) {
+        what = format!("{what}: {}", obstacle.cause);
+        fix = format!("{} && {fix}", obstacle.command);
+    } else if let Some(problem) = unit_problem(role, path)
+        && let (cause, Some(next)) = split_next_step(&problem)
+    {
+        what = format!("{what}: {cause}");
+        fix = format!("{}. Then run `{fix}`", next.trim_end_matches('.'));
+    }
     Finding::new("running", Severity::Critical, what)
         .with_reason("it is configured, but nothing is listening on its admin socket")
-        .fix(role.start_command(path))
+        .fix(fix)
+}
+
+/// Returns the last problem of a unit that was not stopped deliberately.
+fn unit_problem(role: DaemonRole, path: &Path) -> Option<String> {
+    let unit = role.systemd_unit();
+    if !is_systemd_service(path)
+        || UnitStatus::query(unit).first()?.property("ActiveState") == "inactive"
+    {
+        return None;
+    }
+    last_problem(unit)
 }
 
 /// Returns the finding for a server that is stopped because its disk is full.

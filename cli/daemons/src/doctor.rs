@@ -12,6 +12,7 @@ use mintmark_client::installation::Installation;
 use mintmark_client::remote::RemoteCluster;
 use mintmark_doctor::command::{DoctorArgs, check_selected_cluster};
 use mintmark_doctor::finding::report_findings;
+use mintmark_proto::code;
 
 use crate::checks::{self, development};
 use crate::config::daemon_kind;
@@ -56,13 +57,27 @@ pub fn run(args: DoctorArgs, context: &Context) -> LocalBoxFuture<'_, Result<(),
         }
         if configs.is_empty() {
             // The server's configuration may be in a non-standard location.
-            findings.extend(check_selected_cluster(context).await?);
+            let checked = check_selected_cluster(context).await;
+            findings.extend(checked.map_err(|failure| advise_setup(failure, context))?);
         }
         if dev.is_some() {
             findings = development::collapse_production_findings(findings);
         }
         report_findings(findings, args.fail_on, context)
     })
+}
+
+/// Replaces the usual advice for an unreachable server, which is to run this command.
+fn advise_setup(failure: Failure, context: &Context) -> Failure {
+    let is_selected = context.args.server_socket.is_some() || context.args.directory.is_some();
+    if failure.code() != code::SOCKET_UNREACHABLE || is_selected {
+        return failure;
+    }
+    failure.with_next_step(
+        "found no configuration in /etc/mintmark. Run the command with sudo, specify a file with --config or a socket \
+         with --server-socket, or set up a server with `mintmark init`. If `mintmark dev` is running, paste the \
+         `export` line that it printed into this terminal",
+    )
 }
 
 /// Returns the development cluster that `mintmark dev` created in the given directory, if any.

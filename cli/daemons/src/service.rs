@@ -18,6 +18,7 @@ use mintmark_client::connect::socket_channel;
 use mintmark_client::failure::Failure;
 use mintmark_client::installation::DaemonPaths;
 use mintmark_client::notice::print_note;
+use mintmark_client::remote::trust::parse_pin;
 use mintmark_proto::code;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::service_manager::is_booted_with_systemd;
@@ -26,6 +27,13 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::checks::start_obstacles;
+use crate::daemon_state::DaemonState;
+use crate::kek_drop_in;
+use crate::unit_log::{last_problem, split_next_step};
+
+const EXPORT_UNIT: &str = "mintmark-export@.service";
+const EXPORT_UNIT_TEXT: &str = include_str!("../../../deploy/systemd/mintmark-export@.service");
 /// Directories of packaged units. An administrator's units take precedence.
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 /// Directory for systemd units installed by an administrator.
@@ -95,6 +103,15 @@ impl SetupArgs {
     }
 }
 
+/// Rejects a malformed pin before it is written, because a rerun does not replace an invalid configuration.
+pub fn check_pin(pin: &str) -> Result<(), Failure> {
+    parse_pin(pin).map(drop).map_err(|reason| {
+        Failure::new(code::SETTING_INVALID, format!("invalid --pin {pin:?}"))
+            .with_reason(reason)
+            .with_next_step("copy the whole pin from `mintmark cluster status` on a server")
+    })
+}
+
 fn unit_text(role: DaemonRole) -> &'static str {
     match role {
         DaemonRole::Server => include_str!("../../../deploy/systemd/mintmark-server.service"),
@@ -134,17 +151,27 @@ pub fn systemd_read_write_paths() -> Vec<PathBuf> {
 }
 
 /// Installs the unit, unless a package provides it.
-fn install_unit(role: DaemonRole, context: &Context) -> Result<(), Failure> {
-    let (disk, unit) = (&*context.host.disk, role.systemd_unit());
+fn install_unit(unit: &str, text: &str, context: &Context) -> Result<(), Failure> {
+    let disk = &*context.host.disk;
     let mut folders = PACKAGED_UNITS.iter().map(Path::new);
     if !folders.any(|folder| disk.exists(&folder.join(unit)).unwrap_or(false)) {
-        context.write(
-            &Path::new(ADMIN_UNIT_DIR).join(unit),
-            unit_text(role),
-            0o644,
-        )?;
+        context.write(&Path::new(ADMIN_UNIT_DIR).join(unit), text, 0o644)?;
     }
     systemctl(&["daemon-reload"])
+}
+
+/// Installs the files that accompany a daemon's unit, if they are missing.
+fn complete_unit(role: DaemonRole, context: &Context) -> Result<(), Failure> {
+    match role {
+        DaemonRole::Server if kek_drop_in::is_missing() => {
+            kek_drop_in::install(context)?;
+            systemctl(&["daemon-reload"])
+        }
+        DaemonRole::Agent if systemctl(&["cat", EXPORT_UNIT]).is_err() => {
+            install_unit(EXPORT_UNIT, EXPORT_UNIT_TEXT, context)
+        }
+        DaemonRole::Server | DaemonRole::Agent => Ok(()),
+    }
 }
 
 /// Prints the command that starts a daemon, and installs the unit that this command needs if there is none.
@@ -154,7 +181,7 @@ pub fn prepare_manual_start(
     context: &Context,
 ) -> Result<(), Failure> {
     if is_systemd_service(config) && systemctl(&["cat", role.systemd_unit()]).is_err() {
-        install_unit(role, context)?;
+        install_unit(role.systemd_unit(), unit_text(role), context)?;
         if let Err(failure) = check_program() {
             print_note(&format!(
                 "{}: copy it to /usr/local/bin before you start the {}",
@@ -162,6 +189,9 @@ pub fn prepare_manual_start(
                 role.name()
             ));
         }
+    }
+    if is_systemd_service(config) {
+        complete_unit(role, context)?;
     }
     context.output.print_record(&record! {
         "configuration": config.display().to_string() => label("configuration");
@@ -205,7 +235,7 @@ impl<'a> StartingDaemon<'a> {
         };
         match run_mode {
             RunMode::Systemd => {
-                service.enable(!is_running)?;
+                service.enable(is_running)?;
                 service.runner = Runner::Systemd;
             }
             RunMode::Background if !is_running => {
@@ -216,13 +246,23 @@ impl<'a> StartingDaemon<'a> {
         Ok(service)
     }
 
-    /// Installs the unit, enables it at boot, and starts it if `start` is set.
-    fn enable(&self, start: bool) -> Result<(), Failure> {
+    /// Installs the unit, enables it at boot, and starts it if necessary.
+    fn enable(&self, is_running: bool) -> Result<(), Failure> {
         check_program()?;
-        install_unit(self.role, self.context)?;
         let unit = self.role.systemd_unit();
+        install_unit(unit, unit_text(self.role), self.context)?;
+        complete_unit(self.role, self.context)?;
         systemctl(&["enable", "--quiet", unit])?;
-        if start {
+        let host = &self.context.host;
+        let is_new = DaemonState::locate(self.role, &self.paths.config, host)
+            .is_some_and(|state| !state.has_joined(&*host.disk));
+        if is_new {
+            // It may still be trying to join with the settings that this run has corrected.
+            systemctl(&["stop", unit])?;
+        }
+        if is_new || !is_running {
+            // Earlier attempts count towards systemd's start limit. This fails if the unit is not loaded.
+            let _ = systemctl(&["reset-failed", unit]);
             systemctl(&["start", "--no-block", unit])?;
         }
         Ok(())
@@ -233,8 +273,12 @@ impl<'a> StartingDaemon<'a> {
             let what = format!("cannot start the {}", self.role.name());
             Failure::new(code::SPAWN_FAILED, what).with_cause(error)
         };
+        let disk = &self.context.host.disk;
+        if !disk.exists(&self.paths.log_file()).unwrap_or(true) {
+            self.context
+                .write_secret(&self.paths.state_dir, &self.paths.log_file(), "")?;
+        }
         let log = std::fs::OpenOptions::new()
-            .create(true)
             .append(true)
             .open(self.paths.log_file())
             .map_err(|e| failed(&e))?;
@@ -267,9 +311,10 @@ impl<'a> StartingDaemon<'a> {
                     "the {} is not ready after {ready_timeout}",
                     self.role.name()
                 );
-                return Err(Failure::new(code::DAEMON_NOT_READY, what)
+                let failure = Failure::new(code::DAEMON_NOT_READY, what)
                     .with_reason("it is still retrying")
-                    .with_next_step(format!("see what it is waiting for: {}", self.log_line())));
+                    .with_next_step(format!("see what it is waiting for: {}", self.log_line()));
+                return Err(self.explain_from_journal(failure));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -286,7 +331,22 @@ impl<'a> StartingDaemon<'a> {
             Runner::Systemd
                 if systemctl(&["is-failed", "--quiet", self.role.systemd_unit()]).is_ok() =>
             {
-                Err(failed("").with_next_step(format!("check the log: {}", self.log_line())))
+                Err(
+                    match start_obstacles::find(self.role, &self.paths.config, &self.context.host) {
+                        Some(obstacle) => {
+                            failed("")
+                                .with_reason(obstacle.cause)
+                                .with_next_step(format!(
+                                    "run `{}`, then rerun the command",
+                                    obstacle.command
+                                ))
+                        }
+                        None => self.explain_from_journal(
+                            failed("")
+                                .with_next_step(format!("check the log: {}", self.log_line())),
+                        ),
+                    },
+                )
             }
             Runner::Process(child) => match child.try_wait() {
                 Ok(Some(status)) => {
@@ -300,6 +360,21 @@ impl<'a> StartingDaemon<'a> {
                 _ => Ok(()),
             },
             _ => Ok(()),
+        }
+    }
+
+    /// Replaces the reason and the next step with those that the unit has logged.
+    fn explain_from_journal(&self, failure: Failure) -> Failure {
+        let is_unit = matches!(self.runner, Runner::Systemd);
+        let Some(problem) = is_unit
+            .then(|| last_problem(self.role.systemd_unit()))
+            .flatten()
+        else {
+            return failure;
+        };
+        match split_next_step(&problem) {
+            (cause, Some(next)) => failure.with_reason(cause).with_next_step(next),
+            (cause, None) => failure.with_reason(cause),
         }
     }
 

@@ -11,11 +11,13 @@ use ca_server::config::Config;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::installation::Installation;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_proto::code;
 use mintmark_signer::kek::{KekError, KekSource, PassphraseSource, check_kek, trim_passphrase};
 
 use crate::checks::kek_services;
+use crate::daemon_state::chown_command;
 use crate::systemd_unit::{Credential, Unit};
 
 /// Loads a server's configuration, including the key that systemd would supply.
@@ -68,25 +70,35 @@ pub fn give_files_to_service_user(
     context: &Context,
 ) -> Result<(), Failure> {
     let disk = &*context.host.disk;
-    let own = nix::unistd::geteuid().as_raw();
+    if !nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    let is_from_init = Installation::new(std::path::absolute(path).unwrap_or_default().parent())
+        .server_paths()
+        .data_dir()
+        == config.data_dir;
     // The user does not exist until the first start, at which point systemd creates it and makes it the owner of the
     // files.
     let state = config
         .data_dir
         .parent()
-        .filter(|_| is_systemd_service(path));
-    let folders = state.into_iter().chain([&*config.data_dir]);
+        .filter(|_| is_from_init || is_systemd_service(path));
+    let folders = state
+        .into_iter()
+        .chain([&*config.data_dir, &*config.keys_dir]);
     let mut owners = folders.filter_map(|folder| disk.owner(folder).ok());
-    let Some(owner) = owners.find(|owner| owner.uid != own) else {
+    let Some(owner) = owners.find(|owner| owner.uid != 0) else {
         return Ok(());
     };
     for folder in [&config.data_dir, &config.keys_dir] {
         disk.change_owner(folder, owner).map_err(|error| {
-            let folder = folder.display();
-            let what = format!("cannot change the owner of {folder} to the server's user");
+            let what = format!(
+                "cannot change the owner of {} to the server's user",
+                folder.display()
+            );
             Failure::new(code::WRITE_FAILED, what)
                 .with_cause(&error)
-                .with_next_step(format!("chown -R {}:{} {folder}", owner.uid, owner.gid))
+                .with_next_step(chown_command(folder, owner))
         })?;
     }
     Ok(())

@@ -1,8 +1,9 @@
-//! Reads an installed systemd unit to find out which credentials and user its next start will have.
+//! Reads an installed systemd unit to find out its status, and which credentials and user its next start will have.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 
 use mintmark_runtime::config::SYSTEMD_CREDENTIALS_DIRECTORY;
 use mintmark_runtime::disk::Disk;
@@ -11,6 +12,59 @@ use mintmark_runtime::disk::Disk;
 const CREDENTIAL_STORE_DIRS: [&str; 3] = ["/etc/credstore", "/run/credstore", "/usr/lib/credstore"];
 /// Suffix of the corresponding directories for encrypted credentials.
 const ENCRYPTED_SUFFIX: &str = ".encrypted";
+
+/// Returns the standard output of `systemctl`, which is empty if it cannot run.
+fn query_systemctl(arguments: &[&str]) -> String {
+    let output = Command::new("systemctl").args(arguments).output();
+    let text = output.map(|output| output.stdout).unwrap_or_default();
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+/// Returns false for versions of systemd that load a credential only from an absolute path.
+pub fn searches_credential_stores() -> bool {
+    static SEARCHES: OnceLock<bool> = OnceLock::new();
+    *SEARCHES.get_or_init(|| {
+        query_systemctl(&["--version"])
+            .split_whitespace()
+            .nth(1)
+            .and_then(|word| word.parse::<u32>().ok())
+            .is_none_or(|version| version >= 251)
+    })
+}
+
+/// Returns true for a setting that relies on that search.
+fn needs_credential_search(line: &str) -> bool {
+    line.split_once('=').is_some_and(|(key, value)| {
+        key.trim().starts_with("LoadCredential")
+            && !value.trim().is_empty()
+            && !value.contains(['/', '%'])
+    })
+}
+
+/// The runtime properties of a unit.
+pub struct UnitStatus(String);
+
+impl UnitStatus {
+    /// Returns the named unit, or the loaded units that match a pattern.
+    pub fn query(pattern: &str) -> Vec<Self> {
+        query_systemctl(&[
+            "show",
+            "--property=Id,LoadState,ActiveState,MainPID",
+            "--",
+            pattern,
+        ])
+        .split_terminator("\n\n")
+        .map(|properties| Self(properties.to_owned()))
+        .collect()
+    }
+
+    pub fn property(&self, name: &str) -> &str {
+        self.0
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+            .unwrap_or_default()
+    }
+}
 
 /// Splits `/run/credentials/UNIT.service/NAME` into the unit's name and the credential's.
 pub fn split_credential_path(path: &Path) -> Option<(&str, &str)> {
@@ -32,10 +86,14 @@ pub enum Supply<'a> {
 }
 
 impl Unit {
+    /// Omits the credentials that this version of systemd cannot find.
     pub fn load(name: &str) -> Self {
-        let output = Command::new("systemctl").args(["cat", "--", name]).output();
-        let text = output.map(|output| output.stdout).unwrap_or_default();
-        Self(String::from_utf8_lossy(&text).into_owned())
+        Self(
+            query_systemctl(&["cat", "--", name])
+                .split_inclusive('\n')
+                .filter(|line| !needs_credential_search(line) || searches_credential_stores())
+                .collect(),
+        )
     }
 
     fn settings(&self) -> impl Iterator<Item = (&str, &str)> {

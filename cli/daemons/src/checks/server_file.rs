@@ -7,7 +7,7 @@ use ca_server::app::was_admitted;
 use ca_server::config::Config;
 use ca_server::config::checked::{JoinConfig, JoinSecret};
 use ca_server::config::limits::{CONNECTIONS, HANDSHAKES};
-use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
 use mintmark_client::shell::{quote, quote_path};
 use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::config::ConfigFormat;
@@ -15,6 +15,7 @@ use mintmark_runtime::disk::Disk;
 use mintmark_signer::kek::{KekSource, PassphraseSource};
 
 use super::kek_services;
+use crate::kek_drop_in;
 
 /// The minimum connection limit for even a small fleet, since an agent holds several connections while renewing its
 /// SVID.
@@ -81,6 +82,7 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
     let start = DaemonRole::Server.start_command(path);
     let of_systemd = |credential: &Path| {
         let name = credential.file_name().unwrap_or_default().display();
+        let start = kek_drop_in::start_command(path);
         format!("save the key as /etc/credstore/{name}, then {start}")
     };
     match &config.kek {
@@ -116,14 +118,14 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
 /// Returns the command that moves the key out of the server's directory.
 fn moving(key: &Path, state: &Path, path: &Path, disk: &dyn Disk) -> String {
     let new = unused_key_path(state, path);
-    let restart = DaemonRole::Server.start_command(path);
     let (old, config) = (quote_path(&absolute(key)), quote_path(path));
     let text = disk.read(path).unwrap_or_default();
     let is_named = String::from_utf8_lossy(&text).contains(&*key.to_string_lossy());
     let rename = format!("s|{}|{}|", key.display(), new.display());
     let first = format!("1i kek.file = \"{}\"", new.display());
     let new = quote_path(&new);
-    let file = if restart.starts_with("systemctl") && !is_named {
+    let file = if is_systemd_service(path) && !is_named {
+        let restart = kek_drop_in::start_command(path);
         // systemd passes the key as a credential, since the server cannot read root's files.
         let new = "/etc/credstore/mintmark-kek";
         return format!(

@@ -6,6 +6,7 @@ use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::service_manager::is_booted_with_systemd;
 
+use crate::kek_drop_in::CREDENTIAL_STORE_DIR;
 use crate::systemd_unit::{Supply, Unit, split_credential_path};
 
 /// systemd makes the server the owner of these directories when it starts.
@@ -41,7 +42,8 @@ pub(super) fn obstacle(unit: &Unit, path: &Path, disk: &dyn Disk) -> Option<(Str
         return Some((format!("is not a credential of {service}"), change_path));
     }
     let Some(supply) = unit.supply(name) else {
-        return Some((format!("is not loaded by {service}"), load(name)));
+        let fix = load(&format!("{name}:{CREDENTIAL_STORE_DIR}/{name}"));
+        return Some((format!("is not loaded by {service}"), fix));
     };
     let places = unit.credential_places(name);
     let is_absent = |file: &Path| matches!(disk.exists(file), Ok(false));

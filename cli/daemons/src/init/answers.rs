@@ -84,6 +84,7 @@ pub fn join(args: &InitArgs) -> Result<Option<JoinAnswers>, Failure> {
     let (Some(given), Some(pin)) = (&args.join, &args.pin) else {
         return Ok(None);
     };
+    crate::service::check_pin(pin)?;
     Ok(Some(JoinAnswers {
         address: parse_address_flag("--join", given, DEFAULT_API_PORT)?,
         pin: pin.clone(),

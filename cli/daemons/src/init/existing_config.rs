@@ -6,6 +6,7 @@ use ca_server::app::founding_marker::{is_unprotected, marker_file, refuse_second
 use ca_server::app::was_admitted;
 use ca_server::config::Config;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::DaemonPaths;
 use mintmark_client::notice::print_note;
@@ -15,6 +16,7 @@ use mintmark_runtime::disk::MODE_PUBLIC;
 use super::answers::join;
 use super::args::InitArgs;
 use super::server_config_file;
+use crate::daemon_state::start_over_advice;
 
 /// Rejects settings that conflict with the existing configuration. Returns true if the file changed. The join target
 /// can change only if the server has no cluster (it lost its disk or was abandoned).
@@ -52,9 +54,10 @@ pub fn reconcile_existing_config(
             let there = there.unwrap_or_else(|| "nothing".to_owned());
             return Err(Failure::new(code::ALREADY_CONFIGURED, what)
                 .with_reason(format!("it has {there}; nothing was changed"))
-                .with_next_step(
-                    "omit the flag to continue with that server; to start over, move or delete the file",
-                ));
+                .with_next_step(format!(
+                    "omit the flag to continue with that server; {}",
+                    start_over_advice(DaemonRole::Server, paths, context)
+                )));
         }
     }
     Ok(has_changed)
