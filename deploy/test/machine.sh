@@ -1,5 +1,5 @@
 # Machines that systemd runs, for a script that has read podman.sh: each is a copy of this machine, in memory. This machine
-# stays as it is.
+# stays as it is. SYSTEMD_PACKAGE can name a Debian package of systemd that replaces this machine's version in the copy.
 machines=()
 
 # Starts a machine of this name, and waits until it is up. Files in $folder/NAME are in its root folder. As on a real machine,
@@ -14,14 +14,20 @@ start_machine() {
   mknod "$memory/upper/tmp" c 0 0
   mount -t overlay overlay -o "lowerdir=/,upperdir=$memory/upper,workdir=$memory/work" "$root"
   machines+=("$1")
+  if [ -n "${SYSTEMD_PACKAGE-}" ]; then
+    rm -r "$root"/lib/systemd/{system-generators,system/*.wants}
+    dpkg-deb --fsys-tarfile "$SYSTEMD_PACKAGE" | tar -x --keep-directory-symlink -C "$root"
+  fi
   rm -rf "$root"/etc/{credstore,mintmark} "$root"/var/lib/mintmark* "$root"/etc/systemd/system/*.wants
+  # Otherwise, installing a package indexes all man pages.
+  rm -f "$root/var/lib/man-db/auto-update"
   mkdir -m 755 "$root/run"
   mkdir -m 1777 "$root/tmp"
   [ ! -d "$folder/$1" ] || cp -r "$folder/$1/." "$root/"
-  podman run -d --name "$1" --hostname "$1" --network host --systemd=always --cap-add SYS_ADMIN \
+  podman run -dt --name "$1" --hostname "$1" --network host --systemd=always --cap-add SYS_ADMIN,SYS_PTRACE \
     --security-opt seccomp=unconfined --rootfs "$root" \
     sh -c 'mount --make-rshared / && exec /lib/systemd/systemd --unit=multi-user.target'
-  answers is_up "$1"
+  answers is_up "$1" || { podman exec "$1" ps axf; podman logs "$1"; return 1; }
 }
 
 # Ends all of them.
