@@ -46,9 +46,13 @@ fn a_workloads_error_names_the_request_that_both_daemons_have_in_their_logs() {
     });
     assert_eq!(id.len(), 16, "{id}");
     let spiffe_id = &cluster.endpoints().workload_spiffe_id;
-    for (daemon, cause) in [("agent", "no JWT-SVID issued"), ("server-1", "MM-13")] {
+    // If the agent's stream becomes fresh during the call, it repeats the request once, under the same ID.
+    for (daemon, cause, counts) in [
+        ("agent", "no JWT-SVID issued", 1..=1),
+        ("server-1", "MM-13", 1..=2),
+    ] {
         let log = cluster.log_of(daemon);
         let found = lines(&log, &[&id, cause, spiffe_id]);
-        assert_eq!(found.len(), 1, "{daemon} has {id}:\n{log}");
+        assert!(counts.contains(&found.len()), "{daemon} has {id}:\n{log}");
     }
 }

@@ -363,6 +363,9 @@ impl<A: Clone + Eq> Machine<A> {
     }
 
     fn record_health(&mut self, link: LinkId, health: StreamHealth) {
+        if health == StreamHealth::Fresh && !self.has_fresh_stream() {
+            self.record_recovery(link);
+        }
         if let Some(index) = self.server_of(link) {
             // A stale server is better than none, but no reason to move.
             if health != StreamHealth::Fresh && self.stream.is_some() {

@@ -37,7 +37,7 @@ pub const BUSY_PERIOD: Duration = Duration::from_secs(9);
 /// How long an agent opens no connection after a server has shed one.
 pub const SHED_PAUSE: Backoff = Backoff::new(BUSY_STEP, BUSY_PERIOD);
 
-/// How long after the loss of the stream a call waits for the next one, although every address has failed.
+/// How long after the loss of a fresh stream a call waits for the next one, although every address has failed.
 pub const RECONNECTION_WAIT: Duration = Duration::from_secs(5);
 /// How long a call waits for a server without heartbeats before it also tries another. A commit across regions takes up
 /// to 1.5 s.

@@ -1,7 +1,7 @@
 //! Assigns calls to links.
 //!
 //! A call uses the stream's link. If that fails or hangs, it uses another one, which the search provides, and the stream
-//! follows. A call gives up once every server has failed it, and no connection is on its way.
+//! follows. A call gives up once every server has failed it, and no fresh stream is on its way.
 
 use std::time::Duration;
 
@@ -36,6 +36,16 @@ struct Request<A> {
     is_stranded: bool,
     /// `None` while the request is in flight.
     retry_at: Option<Time>,
+    is_unavailable: bool,
+    /// Whether its server has since ended the agent's wait for a fresh stream.
+    has_server_recovered: bool,
+}
+
+impl<A> Request<A> {
+    /// The refusal and the news of the recovery may arrive in either order.
+    const fn is_refusal_outdated(&self) -> bool {
+        self.is_unavailable && self.has_server_recovered
+    }
 }
 
 #[derive(Debug)]
@@ -128,6 +138,7 @@ impl<A: Clone + Eq> Machine<A> {
             _ => call.backoff.next_delay(jitter_seed),
         };
         request.retry_at = Some(self.now + delay);
+        request.is_unavailable = failure == Failure::Unavailable;
         call.next_request_at = self.now;
         if failure.ends_link() {
             return self.record_failure(link, failure);
@@ -204,6 +215,13 @@ impl<A: Clone + Eq> Machine<A> {
         }
     }
 
+    /// Gives each call one more request at a server that has become fresh.
+    pub(super) fn record_recovery(&mut self, link: LinkId) {
+        for request in self.calls.values_mut().flat_map(|call| &mut call.requests) {
+            request.has_server_recovered |= request.link == link;
+        }
+    }
+
     pub(super) fn route_calls(&mut self) {
         if self.calls.is_empty() {
             return;
@@ -233,9 +251,10 @@ impl<A: Clone + Eq> Machine<A> {
         }
         let mut links = self.connected_links(call);
         links.retain(|(_, address)| call.may_use(address, self.has_svid));
-        let unused = links
-            .iter()
-            .find(|(link, _)| call.request_on(*link).is_none());
+        let unused = links.iter().find(|(link, _)| {
+            call.request_on(*link)
+                .is_none_or(Request::is_refusal_outdated)
+        });
         let is_exhausted = |server: &Server<A>| {
             !call.may_use(&server.address, self.has_svid)
                 || call.failed_servers.contains(&server.address)
@@ -243,9 +262,14 @@ impl<A: Clone + Eq> Machine<A> {
         if unused.is_none()
             && call.in_flight().next().is_none()
             && self.servers.iter().all(is_exhausted)
-            && !self.awaits_reconnection(call)
         {
-            return Route::GiveUp;
+            if !self.awaits_reconnection(call) {
+                return Route::GiveUp;
+            }
+            // The stream reports the recovery, so asking again would only add to the servers' load.
+            if self.stream.is_some() {
+                return Route::Wait;
+            }
         }
         // While a silent server keeps the call waiting, the others may recover.
         let is_retry_due = |(link, _): &&(LinkId, &A)| {
@@ -263,20 +287,21 @@ impl<A: Clone + Eq> Machine<A> {
             && (!call.would_duplicate() || self.has_passed(self.budget.optional_at()))
     }
 
-    /// The failure of an address does not last if its server is restarting or busy, or a load balancer picks another.
+    /// The failure of an address does not last if its server is restarting, busy or in an election, or if a load balancer
+    /// picks another.
     fn awaits_reconnection(&self, call: &Call<A>) -> bool {
         let is_on_its_way = |server: &Server<A>| {
             server.link.is_some_and(|link| link.is_being_established())
                 && server.failures.last != Some(Failure::TimedOut)
         };
-        // A stale server has responded, and asking it again would only add to its load.
-        let expects_stream = self.stream.is_none()
-            && (!self.has_passed(self.fresh_at + RECONNECTION_WAIT)
-                || self.budget.was_busy_recently(self.now));
+        let expects_stream = || {
+            !self.has_passed(self.fresh_at + RECONNECTION_WAIT)
+                || self.stream.is_none() && self.budget.was_busy_recently(self.now)
+        };
         call.kind == CallKind::Authenticated
             && !call.is_denied
             && !self.has_fresh_stream()
-            && (expects_stream || self.has_svid && self.servers.iter().any(is_on_its_way))
+            && (expects_stream() || self.has_svid && self.servers.iter().any(is_on_its_way))
     }
 
     fn send(&mut self, id: CallId, call: &mut Call<A>, link: LinkId, address: A) {
@@ -296,6 +321,8 @@ impl<A: Clone + Eq> Machine<A> {
             sent_at: self.now,
             is_stranded: false,
             retry_at: None,
+            is_unavailable: false,
+            has_server_recovered: false,
         });
         // All servers get the chance to contradict a denial.
         if !call.is_denied {

@@ -229,7 +229,54 @@ fn a_call_is_not_repeated_at_the_only_server_if_that_is_stale() {
     step(machine, 1, call(1, Urgency::Normal));
     step(machine, 2, Event::Stream(STREAM, StreamHealth::Stale));
     let failed = Event::RequestFailed(CallId(1), STREAM, Failure::Unavailable);
-    assert_eq!(step(machine, 3, failed), [Action::GiveUp(CallId(1))]);
+    assert_eq!(step(machine, 3, failed), []);
+    assert_eq!(step(machine, 6, Event::Timer), []);
+    assert_eq!(machine.wake_at(), Some(Time::from_secs(7)));
+    assert_eq!(step(machine, 7, Event::Timer), [Action::GiveUp(CallId(1))]);
+}
+
+#[test]
+fn a_refused_call_is_repeated_once_when_its_server_recovers() {
+    let refused = || Event::RequestFailed(CallId(1), STREAM, Failure::Unavailable);
+    let recovered = || Event::Stream(STREAM, StreamHealth::Fresh);
+    for [first, second] in [[refused(), recovered()], [recovered(), refused()]] {
+        let machine = &mut connected();
+        machine.servers.truncate(1);
+        step(machine, 1, call(1, Urgency::Normal));
+        step(machine, 2, Event::Stream(STREAM, StreamHealth::Stale));
+        assert_eq!(step(machine, 3, first), []);
+        assert_eq!(step(machine, 4, second), [Action::Send(CallId(1), STREAM)]);
+        assert_eq!(step(machine, 4, refused()), [Action::GiveUp(CallId(1))]);
+    }
+}
+
+#[test]
+fn calls_outlast_an_election_with_one_more_request() {
+    for seed in 0..12 {
+        let servers = [1, 3, 5][seed % 3];
+        let mut fleet = connect(Fleet::new(servers, false, seed as u64), 10);
+        fleet.set_all(Mode::Stale);
+        if seed % 2 == 0 {
+            fleet.set_mode(0, Mode::Stopped);
+        }
+        // Until a server reports that it is stale, it holds requests for the next leader.
+        fleet.run(2_000);
+        for agent in 0..10 {
+            fleet.call(agent, CallKind::Authenticated);
+            let pause = fleet.random(200);
+            fleet.run(pause);
+        }
+        (servers / 2..servers).for_each(|server| fleet.set_mode(server, Mode::Healthy));
+        fleet.run(RECOVERY_MAX);
+        for agent in &fleet.agents {
+            assert_eq!(agent.call_result, Some(true), "seed {seed}");
+            assert!(
+                agent.requests <= servers + 1,
+                "seed {seed}: {}",
+                agent.requests
+            );
+        }
+    }
 }
 
 #[test]

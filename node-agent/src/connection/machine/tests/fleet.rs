@@ -112,6 +112,7 @@ pub struct Agent {
     pub machine: Machine<usize>,
     /// Connections that were attempted.
     pub attempts: usize,
+    pub requests: usize,
     pub is_denied: bool,
     /// Whether the last call succeeded, once it has ended.
     pub call_result: Option<bool>,
@@ -205,6 +206,7 @@ impl Fleet {
             self.agents.push(Agent {
                 machine: Machine::new(seed, balancer),
                 attempts: 0,
+                requests: 0,
                 is_denied: false,
                 call_result: None,
                 calls: Vec::new(),
@@ -649,6 +651,7 @@ impl Fleet {
                 self.send(index, id, RequestKind::Measurement, Lane::Stream, false)
             }
             Action::Send(id, link) => {
+                agent.requests += 1;
                 let call = agent.calls.iter_mut().find(|call| call.id == id).unwrap();
                 let lane = match call.urgency {
                     _ if agent.svid_version == 0 => Lane::Anonymous,
