@@ -56,6 +56,13 @@ pub fn renewal_time_between(
     ))
 }
 
+/// Returns when an SVID starts to count as expiring, which makes its renewal urgent. Renewal starts before the halfway
+/// point, so an SVID in its last quarter has been waiting for a while.
+#[must_use]
+pub fn urgent_renewal_time(validity: Validity) -> Timestamp {
+    remaining_part(validity, 4)
+}
+
 /// Returns when to prepare an authority's successor: halfway through its lifetime.
 #[must_use]
 pub fn successor_preparation_time(active_validity: Validity) -> Timestamp {

@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
-use mintmark_identity::{clock::Timestamp, entry::EntryId, validity::Validity};
+use mintmark_identity::{
+    clock::Timestamp, entry::EntryId, rotation::urgent_renewal_time, validity::Validity,
+};
 use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::backoff::random_fraction;
 
@@ -93,7 +95,6 @@ impl AgentState {
         Some(since.saturating_add(schedule.start_delay(self.node_jitter_seed)))
     }
 
-    /// Renewal starts before the halfway point, so an SVID in its last quarter has been waiting for a while.
     #[must_use]
     pub fn renewal_urgency(
         &self,
@@ -101,8 +102,7 @@ impl AgentState {
         authority_id: &str,
         now: Timestamp,
     ) -> RenewalUrgency {
-        let ttl = validity.not_after.since(validity.issue_time());
-        let nears_expiry = validity.not_after.saturating_sub(ttl / 4);
+        let nears_expiry = urgent_renewal_time(validity);
         let nears_revocation = self.taint(authority_id).and_then(|(since, schedule)| {
             Some(since.saturating_add(schedule.escalation_delay(self.node_jitter_seed)?))
         });

@@ -3,6 +3,7 @@
 //! A parked request is authorized again, because its SVID may have been superseded or revoked in the meantime.
 
 use mintmark_access::{Action, Caller, Permit};
+use mintmark_identity::rotation::urgent_renewal_time;
 use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_state::State;
 use tonic::Request;
@@ -11,9 +12,6 @@ use super::RequestGuard;
 use super::caller::verified_svid;
 use super::error::ApiError;
 use crate::issuance::admission::{AgentWork, Turn, active_agent};
-
-/// An agent's SVID is expiring in this last fraction of its lifetime. Agents normally renew it by the halfway point.
-const EXPIRING_DIVISOR: u32 = 3;
 
 impl RequestGuard {
     /// Like [`Self::authorize`], but a background request also waits here for spare capacity. That wait is intended, so
@@ -52,13 +50,12 @@ impl RequestGuard {
         let Some(svid) = verified_svid(extensions.get(), &self.consensus, now) else {
             return Urgency::Normal;
         };
-        let lifetime = svid.validity.remaining(svid.validity.issue_time());
         let is_tainted = |state: &State| {
             state
                 .authority(&svid.authority_id)
                 .is_some_and(|one| one.tainted)
         };
-        if svid.validity.remaining(now) < lifetime / EXPIRING_DIVISOR {
+        if urgent_renewal_time(svid.validity) <= now {
             Urgency::Expiring
         } else if self.consensus.read(is_tainted) {
             // The authority may be revoked long before the SVID expires.

@@ -360,7 +360,9 @@ async fn an_agents_own_renewal_is_urgent_only_near_the_expiry_of_its_svid() {
         urgency(Some(Urgency::Background)).await,
         Urgency::Background
     );
-    tokio::time::advance(Duration::from_secs(41 * 60)).await;
+    tokio::time::advance(Duration::from_secs(44 * 60)).await;
+    assert_eq!(urgency(None).await, Urgency::Normal);
+    tokio::time::advance(Duration::from_secs(60)).await;
     assert_eq!(urgency(None).await, Urgency::Expiring);
     assert_eq!(urgency(Some(Urgency::Background)).await, Urgency::Expiring);
 }
