@@ -51,9 +51,6 @@ mod resume;
 pub mod store;
 pub mod superseded;
 
-/// Puts a tainted SVID of the agent behind those of its workloads. Its renewal replaces the connection, where their
-/// request would lose its place in the server's queue.
-const WORKLOAD_HEAD_START: Duration = Duration::from_millis(250);
 /// Delay before retrying to save an SVID.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -336,8 +333,6 @@ impl AgentSvidManager {
             None => OwnSvidStatus::Refused,
             Some(authority) => state
                 .taint_replacement_time(&authority)
-                .map(|at| at.saturating_add(WORKLOAD_HEAD_START))
-                .filter(|_| now < own.renew_at)
                 .map_or(OwnSvidStatus::Good, OwnSvidStatus::Tainted),
         }
     }

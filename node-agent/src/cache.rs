@@ -42,6 +42,7 @@ pub struct AgentCache {
     subscriptions: Arc<Subscriptions>,
     requests: Arc<SvidRequests>,
     with_issue_progress: Arc<Mutex<IssuanceProgress>>,
+    failure_waker: LoopWaker,
 }
 
 impl AgentCache {
@@ -52,6 +53,7 @@ impl AgentCache {
             subscriptions: Arc::default(),
             requests: Arc::default(),
             with_issue_progress: Arc::default(),
+            failure_waker: LoopWaker::new(),
         }
     }
 
@@ -147,6 +149,19 @@ impl AgentCache {
     /// Gives access to the running and failed issuance attempts.
     pub fn with_progress<R>(&self, access: impl FnOnce(&mut IssuanceProgress) -> R) -> R {
         access(&mut self.with_issue_progress.lock())
+    }
+
+    /// Like [`Self::with_progress`], for adding failed attempts.
+    pub fn record_failures(&self, record: impl FnOnce(&mut IssuanceProgress)) {
+        self.with_progress(record);
+        self.failure_waker.wake();
+    }
+
+    /// Waits until the last renewal of some entry has failed. Supports only one caller at a time.
+    pub async fn wait_for_failed_renewal(&self) {
+        while !self.with_progress(|progress| progress.attempts.values().any(|one| one.is_renewal)) {
+            self.failure_waker.wait().await;
+        }
     }
 
     /// Returns an entry's last issuance failure, if it is unresolved.

@@ -492,7 +492,7 @@ impl SvidRotation {
         self.metrics
             .issue_failures
             .inc_by(u64::try_from(failed.len()).unwrap_or(u64::MAX));
-        self.cache.with_progress(|progress| {
+        self.cache.record_failures(|progress| {
             for FailedSvid {
                 entry,
                 not_after,

@@ -36,7 +36,7 @@ impl AgentSvidManager {
         let rejected = self
             .superseded_svid_watch
             .wait_for_rejection(self.last_svid_version);
-        let parked = slot.run(urgency, Box::pin(self.request(step, identity, level)));
+        let parked = slot.run_last(urgency, Box::pin(self.request(step, identity, level)));
         tokio::select! {
             biased;
             done = parked => done.unwrap_or(Err(AttemptFailure::Interrupted)),

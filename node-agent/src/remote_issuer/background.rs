@@ -33,11 +33,42 @@ impl BackgroundSlot {
         urgency: impl Fn(&AgentState, Timestamp) -> RenewalUrgency,
         request: impl Future<Output = T>,
     ) -> Option<T> {
+        self.until_urgent(urgency, Box::pin(self.occupy(request)))
+            .await
+    }
+
+    /// Like [`Self::run`], but after the workloads' tainted SVIDs. The agent's own renewal replaces the connection, where
+    /// their request would lose its place in the server's queue.
+    pub async fn run_last<T>(
+        &self,
+        urgency: impl Fn(&AgentState, Timestamp) -> RenewalUrgency,
+        request: impl Future<Output = T>,
+    ) -> Option<T> {
         let mut states = self.cache.watch();
-        let mut response = Box::pin(async {
-            let _slot = self.occupied.lock().await;
-            request.await
+        let response = Box::pin(async {
+            tokio::select! {
+                biased;
+                _ = states.wait_for(|state| state.is_free_of_tainted_svids()) => {}
+                // An entry that cannot be renewed must not expose the agent's SVID to the revocation.
+                () = self.cache.wait_for_failed_renewal() => {}
+            }
+            self.occupy(request).await
         });
+        self.until_urgent(urgency, response).await
+    }
+
+    async fn occupy<T>(&self, request: impl Future<Output = T>) -> T {
+        let _slot = self.occupied.lock().await;
+        request.await
+    }
+
+    /// Each change of the state costs a lookup for each SVID of one background batch, however many entries the node has.
+    async fn until_urgent<T>(
+        &self,
+        urgency: impl Fn(&AgentState, Timestamp) -> RenewalUrgency,
+        mut response: impl Future<Output = T> + Unpin,
+    ) -> Option<T> {
+        let mut states = self.cache.watch();
         loop {
             let now = self.clock.now();
             let state = Arc::clone(&states.borrow_and_update());

@@ -62,6 +62,23 @@ async fn a_rotation_parks_one_request_at_a_time_even_after_its_spread() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_agents_own_svid_follows_the_last_batch_even_if_an_entry_fails() {
+    for refused in [None, Some("e9")] {
+        let bed = bed_with_entries(70).await;
+        let agent = bed.start().await;
+        wait_state(&agent, |state| state.svids.len() == 70).await;
+        let refusal = refused.map(|id| (id.to_owned(), Status::internal("broken")));
+        bed.world.with(|inner| inner.refuse.extend(refusal));
+        rotate(&bed);
+        assert_eq!(requests_within(&bed, 1).await, [(Background, 64)]);
+        bed.world.gate.send_replace(true);
+        let requests = requests_within(&bed, 1).await;
+        assert_eq!(requests[..2], [(Background, 6), (Background, OWN)]);
+        assert_eq!(agent.state().is_free_of_tainted_svids(), refused.is_none());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_compromise_makes_parked_requests_urgent_within_the_spread() {
     let bed = bed_with_entries(2).await;
     let agent = bed.start().await;
