@@ -13,6 +13,7 @@ mod archive;
 mod every_command;
 mod every_event;
 mod mixed_fleet;
+mod token_calls;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
