@@ -91,6 +91,35 @@ async fn a_distant_follower_waits_out_a_retransmission_but_not_a_lost_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn on_a_lan_a_new_leader_waits_for_its_confirmation_but_not_for_a_lost_quorum() {
+    let mut cluster = Cluster::new();
+    for node in 1..=3 {
+        delay_writes(&mut cluster, node, Duration::from_millis(2));
+    }
+    let mut cluster = cluster.with(3).await;
+    cluster.stop(cluster.settled().await).await;
+    let mut survivors = cluster.nodes.values().cycle();
+    let leader = loop {
+        let consensus = &survivors.next().unwrap().consensus;
+        if consensus.role() == RaftRole::Leader {
+            break consensus.clone();
+        }
+        sleep(Duration::from_millis(1)).await;
+    };
+    let may_sign = || leader.time_since_quorum().is_some_and(|age| age <= SECOND);
+    assert_eq!(leader.extend_timeout(Duration::ZERO), Duration::ZERO);
+    assert!(!may_sign());
+    leader.wait_for_quorum_within(SECOND).await;
+    assert!(may_sign());
+
+    cluster.cut(leader.node_id());
+    sleep(SECOND * 2).await;
+    let waiting = tokio::time::timeout(SECOND, leader.wait_for_quorum_within(SECOND));
+    waiting.await.unwrap();
+    assert!(!may_sign());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_distant_server_joins_from_a_snapshot() {
     let mut cluster = distant_machines();
     cluster.entries_per_snapshot = 20;
