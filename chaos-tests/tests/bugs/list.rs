@@ -56,7 +56,7 @@ const TAKEN_BACK: &str = "what is taken back is gone within a second";
 
 #[rustfmt::skip]
 /// All of them.
-pub const BUGS: [Bug; 45] = [
+pub const BUGS: [Bug; 46] = [
     // The log, and what is made of it.
     bug("log-not-synced", "Log entries are acknowledged without a sync.",
         &[EQUAL_STATE, NO_PROCESS_ENDS, HEALS, LEADERS_HAVE_ALL], 1),
@@ -142,6 +142,8 @@ pub const BUGS: [Bug; 45] = [
         &["agents never go back"], 1).with("--script=stale-server"),
     bug("key-in-clear", "The agent's cache is written to disk unencrypted.",
         &["keys stay off disks"], 2),
+    bug("call-skips-reconnection", "A call fails although the agent is about to reconnect.",
+        &["routine steps fail no call"], 1).with("--features=several-servers --steps=rolling-restart"),
     // The guarantees of service. Each of these restores the behaviour of release 0.4.
     bug("refusal-dropped-by-search", "An agent on a stale server ignores the healthy servers that refuse it as banned.",
         &[REACHES], 35),
