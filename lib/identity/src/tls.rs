@@ -3,7 +3,7 @@
 //! Certificates are verified solely by `svid::x509::verify`; host names and addresses are ignored. The SVID, bundles
 //! and time are read on every handshake, so rotation needs no new configuration or listener. Only TLS 1.3 is enabled,
 //! and X25519MLKEM768 is the preferred key exchange. Resumption and tickets are disabled, because a resumed session
-//! would bypass the verifier.
+//! would bypass the verifier. Clients still send the host name (SNI), because proxies that pass TLS through route by it.
 
 mod current_svid;
 pub mod unverified_client;
@@ -384,8 +384,6 @@ fn client(
     };
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    // Host names are not used, so do not leak them to the network.
-    config.enable_sni = false;
     Ok(config)
 }
 

@@ -29,7 +29,6 @@ pub fn unverified_client_config(clock: Arc<dyn Clock>) -> Result<ClientConfig, T
             .with_no_client_auth();
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    config.enable_sni = false;
     Ok(config)
 }
 
