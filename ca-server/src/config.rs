@@ -120,11 +120,11 @@ pub struct RawConfig {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawListen {
-    /// Server API, `host:port`; default `0.0.0.0:8081`.
+    /// Server API, `host:port`; default `[::]:8081`.
     pub api: Option<String>,
     /// Address at which agents and other servers reach the API; default: `api`.
     pub advertise_api: Option<String>,
-    /// Raft, `host:port`; default `0.0.0.0:8082`.
+    /// Raft, `host:port`; default `[::]:8082`.
     pub peer: Option<String>,
     /// Address advertised to other servers; default: `peer`.
     pub advertise_peer: Option<String>,

@@ -148,7 +148,7 @@ impl RawFederation {
         });
         let Some(listen) = &self.listen else {
             if certificate.is_some() || url.is_some() {
-                let problem = "is required for a bundle endpoint, such as 0.0.0.0:8443";
+                let problem = "is required for a bundle endpoint, such as [::]:8443";
                 fault("federation.listen", problem.to_owned());
             }
             return None;

@@ -372,7 +372,7 @@ impl RawConfig {
             }
         }
         let or_port =
-            |address: Option<Address>, port| address.or_else(|| Address::new("0.0.0.0", port).ok());
+            |address: Option<Address>, port| address.or_else(|| Address::new("::", port).ok());
         let default_socket = || self.data_dir.join("private").join("admin.sock");
         Some(ListenConfig {
             api: or_port(api, DEFAULT_API_PORT)?,

@@ -45,7 +45,7 @@ impl RawOpenId {
         };
         let Some(listen) = &self.listen else {
             if certificate.is_some() {
-                faults.add("openid.listen", "is required, such as \"0.0.0.0:443\"");
+                faults.add("openid.listen", "is required, such as \"[::]:443\"");
             }
             return None;
         };

@@ -83,7 +83,7 @@ pub trait Network: Send + Sync + fmt::Debug {
     /// Opens a TCP connection. Names are resolved; every resolved address is tried in turn.
     ///
     /// # Errors
-    /// Returns the error for the last address tried, or a resolver error such as `NotFound`. There is no timeout, so
+    /// Returns the error for the first address tried, or a resolver error such as `NotFound`. There is no timeout, so
     /// the caller must apply one.
     async fn connect(&self, address: &Address) -> io::Result<BoxStream>;
 
@@ -126,7 +126,8 @@ pub trait Network: Send + Sync + fmt::Debug {
         Ok((self.connect(address).await?, TcpAckTracker::default()))
     }
 
-    /// Listens on a TCP address. Port 0 picks a free port; see [`Listener::local_address`].
+    /// Listens on a TCP address. Port 0 picks a free port; see [`Listener::local_address`]. `[::]` accepts both
+    /// families, or IPv4 on a host without IPv6. `0.0.0.0` accepts only IPv4.
     ///
     /// # Errors
     /// `AddrInUse`, `AddrNotAvailable`, `PermissionDenied`, with the address in the message.

@@ -74,10 +74,11 @@ pub fn write_server_config(
     let listen = |address: &Address| {
         if address.is_loopback() {
             address.to_string()
-        } else if address.host().contains(':') {
-            format!("[::]:{}", address.port())
-        } else {
+        } else if address.host().parse::<std::net::Ipv4Addr>().is_ok() {
             format!("0.0.0.0:{}", address.port())
+        } else {
+            // A name may resolve to either family.
+            format!("[::]:{}", address.port())
         }
     };
     let join = answers.join.as_ref().map(|join| Join {

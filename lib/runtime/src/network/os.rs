@@ -1,6 +1,10 @@
 //! The operating system's network: TCP through tokio, and Unix sockets through [`UnixListener`].
 //!
 //! Nagle's algorithm is disabled on all TCP connections. Callers apply their own timeouts.
+#![expect(
+    clippy::disallowed_types,
+    reason = "this is where the real network enters"
+)]
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,15 +21,14 @@ use super::{
 use crate::platform::LISTEN_BACKLOG_MAX;
 use crate::task::Executor;
 
+/// tokio's default, which [`Network::listen`] then raises.
+const INITIAL_BACKLOG: u32 = 128;
+
 /// The operating system's [`Network`] implementation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsNetwork;
 
 #[async_trait]
-#[expect(
-    clippy::disallowed_types,
-    reason = "this is where the real network enters"
-)]
 impl Network for OsNetwork {
     async fn connect(&self, address: &Address) -> io::Result<BoxStream> {
         Ok(Box::new(tcp(address).await?))
@@ -42,9 +45,7 @@ impl Network for OsNetwork {
         if public.is_empty() {
             return Err(NotPublicError::new(address).into());
         }
-        let stream = tokio::net::TcpStream::connect(public.as_slice()).await?;
-        stream.set_nodelay(true)?;
-        Ok(Box::new(stream))
+        Ok(Box::new(connect_to_any(public).await?))
     }
 
     async fn resolve(&self, address: &Address) -> io::Result<Vec<IpAddr>> {
@@ -62,17 +63,15 @@ impl Network for OsNetwork {
     }
 
     async fn listen(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
-        let listener = tokio::net::TcpListener::bind((address.host(), address.port()))
-            .await
-            .map_err(|error| {
-                io::Error::new(
-                    error.kind(),
-                    ListenError {
-                        address: address.clone(),
-                        source: error,
-                    },
-                )
-            })?;
+        let listener = bind(address).await.map_err(|error| {
+            io::Error::new(
+                error.kind(),
+                ListenError {
+                    address: address.clone(),
+                    source: error,
+                },
+            )
+        })?;
         // With tokio's backlog of 128, the kernel would drop most SYNs when many agents reconnect at once.
         if let Err(error) = nix::sys::socket::listen(&listener, LISTEN_BACKLOG_MAX) {
             tracing::warn!(%error, %address, "cannot raise the listen backlog");
@@ -87,13 +86,13 @@ impl Network for OsNetwork {
                 SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                 SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
             };
-            let socket = tokio::net::UdpSocket::bind((any, 0)).await?;
-            // Connecting a datagram socket only selects the route.
-            match socket
-                .connect(remote)
-                .await
-                .and_then(|()| socket.local_addr())
-            {
+            let route = async {
+                let socket = tokio::net::UdpSocket::bind((any, 0)).await?;
+                // Connecting a datagram socket only selects the route.
+                socket.connect(remote).await?;
+                socket.local_addr()
+            };
+            match route.await {
                 Ok(own) => return Ok(own.ip()),
                 Err(error) => last = error,
             }
@@ -145,14 +144,46 @@ impl Network for OsNetwork {
     }
 }
 
-#[expect(
-    clippy::disallowed_types,
-    reason = "this is where the real network enters"
-)]
 async fn tcp(address: &Address) -> io::Result<tokio::net::TcpStream> {
-    let stream = tokio::net::TcpStream::connect((address.host(), address.port())).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
+    let found = tokio::net::lookup_host((address.host(), address.port())).await?;
+    connect_to_any(found.collect()).await
+}
+
+/// Reports the first error, because the resolver sorts last the addresses of a family that this host cannot use.
+async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<tokio::net::TcpStream> {
+    let mut first_error = None;
+    for address in addresses {
+        match tokio::net::TcpStream::connect(address).await {
+            Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+}
+
+async fn bind(address: &Address) -> io::Result<tokio::net::TcpListener> {
+    let port = address.port();
+    if address.host().parse() != Ok(Ipv6Addr::UNSPECIFIED) {
+        return tokio::net::TcpListener::bind((address.host(), port)).await;
+    }
+    match bind_dual_stack(port) {
+        // Kernels and sandboxes report the lack of IPv6 in many ways. Any other cause fails again below.
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            let listener = tokio::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
+            tracing::info!(%error, port, "IPv6 is unavailable; listening on IPv4 only");
+            Ok(listener)
+        }
+        bound => bound,
+    }
+}
+
+fn bind_dual_stack(port: u16) -> io::Result<tokio::net::TcpListener> {
+    let socket = tokio::net::TcpSocket::new_v6()?;
+    // The default depends on `net.ipv6.bindv6only`.
+    socket2::SockRef::from(&socket).set_only_v6(false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    socket.listen(INITIAL_BACKLOG)
 }
 
 /// Adds the address to a listen error, since the OS error does not include it.
@@ -163,16 +194,14 @@ struct ListenError {
     source: io::Error,
 }
 
-#[expect(
-    clippy::disallowed_types,
-    reason = "this is where the real network enters"
-)]
 struct TcpListener(tokio::net::TcpListener);
 
 #[async_trait]
 impl Listener for TcpListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, ConnectionPeer)> {
-        let (stream, address) = self.0.accept().await?;
+        let (stream, mut address) = self.0.accept().await?;
+        // Audit events and limits must see the same address on a dual-stack listener as on an IPv4 one.
+        address.set_ip(address.ip().to_canonical());
         // This fails if the peer has already disconnected. The error will surface when the stream is first used.
         let _ = stream.set_nodelay(true);
         Ok((Box::new(stream), ConnectionPeer::Tcp(address)))
@@ -212,5 +241,19 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
         let (accepted, connected) = tokio::join!(listener.accept(), OsNetwork.connect(&by_name));
         assert!(accepted.is_ok() && connected.is_ok());
+    }
+
+    #[tokio::test]
+    async fn the_ipv6_wildcard_accepts_ipv4_clients_under_their_ipv4_address() {
+        let wildcard = Address::parse("[::]:0").unwrap();
+        let mut listener = OsNetwork.listen(&wildcard).await.unwrap();
+        let port = Address::parse(&listener.local_address()).unwrap().port();
+        let ipv4 = Address::new("127.0.0.1", port).unwrap();
+        let _client = OsNetwork.connect(&ipv4).await.unwrap();
+        let (_, peer) = listener.accept().await.unwrap();
+        assert!(peer.to_string().starts_with("127.0.0.1:"), "{peer}");
+
+        let taken = OsNetwork.listen(&Address::new("::", port).unwrap()).await;
+        assert_eq!(taken.err().unwrap().kind(), io::ErrorKind::AddrInUse);
     }
 }
