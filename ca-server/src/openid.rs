@@ -20,6 +20,7 @@ use mintmark_identity::tls::{TlsConfigError, public_server_config};
 use mintmark_queries::key_set_cache::key_set_max_age;
 use mintmark_runtime::drain::DrainWatch;
 use mintmark_runtime::http::HttpServer;
+use mintmark_runtime::http::address::BaseUrl;
 use mintmark_runtime::job_failures::ServerJob;
 use mintmark_runtime::network::Listener;
 use mintmark_state::State;
@@ -79,10 +80,12 @@ enum OpenIdResource {
 
 /// Resolves a request path. The issuer URL may include a path, which a reverse proxy may or may not strip.
 fn parse(path: &str, issuer: &str) -> Option<OpenIdResource> {
-    let address = issuer.split_once("://").map_or("", |(_, rest)| rest);
-    let own = address.find('/').and_then(|slash| address.get(slash..));
-    let own = own.unwrap_or_default().trim_end_matches('/');
-    match path.strip_prefix(own).unwrap_or(path) {
+    let url = issuer.parse::<BaseUrl>();
+    let relative = path.strip_prefix(url.as_ref().map_or("", BaseUrl::path_prefix));
+    match relative
+        .filter(|rest| rest.starts_with('/'))
+        .unwrap_or(path)
+    {
         DISCOVERY_PATH => Some(OpenIdResource::Discovery),
         KEYS_PATH => Some(OpenIdResource::Keys),
         _ => None,

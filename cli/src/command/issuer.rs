@@ -16,6 +16,7 @@ use mintmark_governance::token_issuer::TokenIssuer;
 use mintmark_proto::code;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
+use mintmark_runtime::http::address::BaseUrl;
 use serde::Deserialize;
 use tonic::transport::Channel;
 
@@ -240,8 +241,9 @@ fn expected_url(issuer: &wire::TokenIssuer) -> Option<String> {
         .url
         .trim_end_matches("/.well-known/openid-configuration");
     let url = url.trim_end_matches('/');
-    let rest = url.strip_prefix("https://")?;
-    let host = rest.split('/').next()?;
+    let parsed = url.parse::<BaseUrl>().ok().filter(BaseUrl::is_https)?;
+    let address = parsed.host_and_port().to_string();
+    let host = address.strip_suffix(":443").unwrap_or(&address);
     match issuer.platform() {
         wire::TokenPlatform::Gitlab => Some(url.to_owned()),
         wire::TokenPlatform::Github => Some(match host {

@@ -45,7 +45,7 @@ impl Endpoint {
     /// A description of the problem, worded to follow the name of a configuration key.
     pub fn api(text: &str) -> Result<Self, String> {
         let url = Self::metadata(text)?;
-        if url.0.is_https() || url.0.host_and_port().is_loopback() {
+        if url.is_confidential() {
             return Ok(url);
         }
         Err(format!(
@@ -93,6 +93,10 @@ impl Endpoint {
             request.headers_mut().insert(length, 0.into());
         }
         Ok(request)
+    }
+
+    pub(crate) fn is_confidential(&self) -> bool {
+        self.0.is_https() || self.0.host_and_port().is_loopback()
     }
 
     pub(crate) fn ip_address(&self) -> Option<IpAddr> {

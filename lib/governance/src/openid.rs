@@ -9,6 +9,7 @@ use mintmark_identity::entry::is_dns_name;
 use mintmark_identity::jose::JwsAlgorithm;
 use mintmark_identity::jose::jwk::JwkMembers;
 use serde::Serialize;
+use url::{ParseError, Url};
 
 /// The path of the discovery document, relative to the issuer (OpenID Connect Discovery section 4).
 pub const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
@@ -44,21 +45,26 @@ pub fn check_issuer(issuer: &str) -> Result<(), IssuerError> {
     let rest = issuer
         .strip_prefix("https://")
         .ok_or(IssuerError::NotHttps)?;
-    let (host, path) = rest.split_once('/').unwrap_or((rest, "."));
     let is_extra = |c: char| matches!(c, '?' | '#' | '@') || c.is_whitespace() || c.is_control();
     if rest.contains(is_extra) {
         return Err(IssuerError::ForbiddenUrlComponent);
     }
-    if host.contains(':') {
-        return Err(IssuerError::HasPort);
+    let url = Url::parse(issuer).map_err(|error| match error {
+        ParseError::InvalidPort => IssuerError::HasPort,
+        _ => IssuerError::InvalidHost,
+    })?;
+    // Services compare issuers as strings, so the host must already be in its normalized form.
+    let after_host = url
+        .host_str()
+        .filter(|host| is_dns_name(host) && !host.starts_with('*'))
+        .and_then(|host| rest.strip_prefix(host))
+        .ok_or(IssuerError::InvalidHost)?;
+    match after_host.chars().next() {
+        None | Some('/') => {}
+        Some(':') => return Err(IssuerError::HasPort),
+        Some(_) => return Err(IssuerError::InvalidHost),
     }
-    if !is_dns_name(host)
-        || host.starts_with('*')
-        || host.contains(|c: char| c.is_ascii_uppercase())
-    {
-        return Err(IssuerError::InvalidHost);
-    }
-    if path.is_empty() || path.ends_with('/') {
+    if issuer.ends_with('/') {
         return Err(IssuerError::TrailingSlash);
     }
     Ok(())

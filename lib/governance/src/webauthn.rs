@@ -31,6 +31,8 @@ const REGISTRATION_CONTEXT: &[u8] = b"mintmark authenticator v1\0";
 
 /// The origin of the approval page: `https://HOST[:PORT]`, or `http://localhost[:PORT]` for testing. Every assertion
 /// includes it, and authenticators bind their credentials to its host.
+///
+/// The grammar is part of the stored format, because `apply()` checks it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApprovalPageOrigin(String);
 

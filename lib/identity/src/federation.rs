@@ -24,6 +24,9 @@ const PERIODS_AFTER_FAILURES_MAX: u32 = 4;
 const JITTER_DIVISOR: u32 = 10;
 
 /// The URL of a bundle endpoint: `https://host:port/path`.
+///
+/// `apply()` validates with this grammar, so it is part of the stored format and cannot follow the versions of a URL
+/// library. Connections parse the string again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointUrl(String);
 

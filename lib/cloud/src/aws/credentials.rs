@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use http::Request;
 use mintmark_identity::clock::Timestamp;
+use mintmark_runtime::http::address::BaseUrl;
 use serde::Deserialize;
 
 use super::client::{Service, check_status, form};
@@ -143,13 +144,11 @@ pub(super) fn container_endpoint(
         (None, Some(url)) => url.to_owned(),
         (None, None) => return Ok(None),
     };
-    let parsed = url.parse::<http::Uri>().ok().and_then(|uri| {
-        let base = format!("{}://{}", uri.scheme_str()?, uri.authority()?);
-        let endpoint = Endpoint::metadata(&base).ok()?;
+    let parsed = BaseUrl::split(&url).and_then(|(root, path)| {
+        let endpoint = Endpoint(root);
         let address = endpoint.ip_address();
         let is_known = address.is_some_and(|address| CONTAINER_ADDRESSES.contains(&address));
-        let path = uri.path_and_query()?.to_string();
-        (is_known || Endpoint::api(&base).is_ok()).then_some((endpoint, path))
+        (is_known || endpoint.is_confidential()).then_some((endpoint, path))
     });
     // The URL's path is a secret on ECS.
     let problem = "AWS_CONTAINER_CREDENTIALS_FULL_URI must use https, loopback, or the address of ECS or EKS Pod Identity";

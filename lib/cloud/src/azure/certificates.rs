@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use der::Decode as _;
 use der::asn1::ObjectIdentifier;
-use http::Uri;
 use mintmark_identity::pem;
+use mintmark_runtime::http::address::BaseUrl;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use x509_cert::Certificate;
@@ -87,25 +87,22 @@ impl Intermediates {
         Ok(())
     }
 
-    fn cache_for(&self, url: &Uri) -> Arc<CredentialCache<Vec<u8>>> {
-        let url = url.to_string();
+    fn cache_for(&self, url: &str) -> Arc<CredentialCache<Vec<u8>>> {
         let mut by_url = self.by_url.lock();
-        if by_url.len() >= CACHED_URLS_MAX && !by_url.contains_key(&url) {
+        if by_url.len() >= CACHED_URLS_MAX && !by_url.contains_key(url) {
             by_url.pop_first();
         }
-        Arc::clone(by_url.entry(url).or_default())
+        Arc::clone(by_url.entry(url.to_owned()).or_default())
     }
 
-    async fn download(&self, url: &Uri) -> Result<Vec<u8>, CloudError> {
+    async fn download(&self, url: &str) -> Result<Vec<u8>, CloudError> {
         let failed = |cause: String| {
-            let url = excerpt(&url.to_string());
+            let url = excerpt(url);
             CloudError::Unavailable(format!("cannot download the intermediate {url}: {cause}"))
         };
-        let scheme = url.scheme_str().unwrap_or_default();
-        let endpoint =
-            Endpoint::metadata(&format!("{scheme}://{}", url.host().unwrap_or_default()));
-        let (endpoint, path) = (endpoint.map_err(failed)?, url.path());
-        let response = self.client.download_certificate(&endpoint, path).await;
+        let (root, path) = BaseUrl::split(url).ok_or_else(|| failed("invalid URL".to_owned()))?;
+        let endpoint = Endpoint(root);
+        let response = self.client.download_certificate(&endpoint, &path).await;
         let response = response.map_err(|error| failed(error.to_string()))?;
         let body = successful("the host", &response).map_err(|error| failed(error.to_string()))?;
         if Certificate::from_der(body).is_ok() {
@@ -118,7 +115,7 @@ impl Intermediates {
 }
 
 /// Returns the URL of a certificate's issuer, or `None` if the issuer is a root or has no URL.
-fn issuer_url(der: &[u8]) -> Result<Option<Uri>, CloudError> {
+fn issuer_url(der: &[u8]) -> Result<Option<String>, CloudError> {
     let Ok(certificate) = Certificate::from_der(der) else {
         return Ok(None);
     };
@@ -136,20 +133,19 @@ fn issuer_url(der: &[u8]) -> Result<Option<Uri>, CloudError> {
         .0
         .iter()
         .filter(|one| one.access_method == CA_ISSUERS);
-    let urls: Vec<Uri> = issuers
+    let urls: Vec<String> = issuers
         .filter_map(|one| match &one.access_location {
-            GeneralName::UniformResourceIdentifier(url) => url.as_str().parse().ok(),
+            GeneralName::UniformResourceIdentifier(url) => Some(url.as_str().to_owned()),
             _ => None,
         })
         .collect();
-    let is_allowed = |url: &&Uri| {
-        url.authority()
-            .is_some_and(|host| ISSUER_HOSTS.contains(&host.as_str()))
+    let is_allowed = |url: &&String| {
+        Endpoint::metadata(url).is_ok_and(|url| ISSUER_HOSTS.contains(&url.authority().as_str()))
     };
     match (urls.iter().find(is_allowed), urls.first()) {
         (None, Some(other)) => Err(CloudError::Unavailable(format!(
             "the intermediate {} is not on one of the hosts {}",
-            excerpt(&other.to_string()),
+            excerpt(other),
             ISSUER_HOSTS.join(", ")
         ))),
         (allowed, _) => Ok(allowed.cloned()),
@@ -163,14 +159,14 @@ mod tests {
     use mintmark_runtime::http::outbound::OutboundSettings;
     use mintmark_runtime::testing::MemoryHost;
 
-    use super::{Arc, CloudClient, Intermediates, ROOTS, Uri};
+    use super::{Arc, CloudClient, Intermediates, ROOTS};
     use crate::testing::FakeServer;
 
     #[tokio::test(start_paused = true)]
     async fn intermediates_are_downloaded_through_the_proxy() {
         const URL: &str = "http://issuer.test/ca.crt";
         let mut host = MemoryHost::new(Timestamp::UNIX_EPOCH, 1).host();
-        let router = axum::Router::new().fallback(|url: Uri| async move {
+        let router = axum::Router::new().fallback(|url: http::Uri| async move {
             assert_eq!(url, URL);
             ROOTS.first().unwrap().to_vec()
         });
@@ -178,7 +174,7 @@ mod tests {
         let environment = [("HTTP_PROXY", proxy.url.as_str())].into_iter().collect();
         host.outbound = Arc::new(OutboundSettings::from_environment(&environment));
         let intermediates = Intermediates::new(CloudClient::new(&host));
-        let downloaded = intermediates.download(&Uri::from_static(URL)).await;
+        let downloaded = intermediates.download(URL).await;
         assert_eq!(downloaded.unwrap(), ROOTS.first().unwrap().to_vec());
     }
 

@@ -1,4 +1,6 @@
-//! Parses HTTP and HTTPS URLs for [`super::web`] and [`super::client`].
+//! The parser for the URL of every HTTP connection, built on the `url` crate.
+//!
+//! Hosts and paths keep their spelling, because stored names derive from them, such as that of a sink's position.
 //!
 //! Secrets may be sent to a [`WebAddress`], so it must use TLS or loopback. Its query may also contain a secret and is
 //! never displayed.
@@ -7,6 +9,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use ::http::Uri;
+use ::http::uri::PathAndQuery;
+use url::{Host, ParseError, Url};
 
 use crate::network::Address;
 
@@ -34,9 +38,8 @@ pub(super) struct Origin {
 impl Origin {
     /// Splits a URL into its origin and its path with the query.
     pub(super) fn split_url(text: &str) -> Option<(Self, Uri)> {
-        let (uri, address, is_https) = read(text).ok()?;
-        let path = Uri::from(uri.path_and_query()?.clone());
-        Some((Self { address, is_https }, path))
+        let (origin, path) = read(text).ok()?;
+        Some((origin, path.into()))
     }
 }
 
@@ -77,40 +80,67 @@ impl FromStr for WebAddress {
     type Err = WebAddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (uri, place, is_https) = read(text)?;
-        if !is_https && !place.is_loopback() {
+        let (Origin { address, is_https }, path) = read(text)?;
+        if !is_https && !address.is_loopback() {
             return Err(WebAddressError::InsecureScheme);
         }
-        let path = uri.path_and_query().map_or("/", |path| path.as_str());
         Ok(Self {
-            address: place,
+            address,
             is_https,
-            path: PathWithQuery(path.to_owned()),
+            path: PathWithQuery(path.as_str().to_owned()),
         })
     }
 }
 
-/// Parses a URL into its URI, its host and port, and whether it uses HTTPS.
-fn read(text: &str) -> Result<(Uri, Address, bool), WebAddressError> {
-    let uri: Uri = text.parse().map_err(|_| WebAddressError::Malformed)?;
-    let authority = uri.authority().ok_or(WebAddressError::Malformed)?;
-    if authority.as_str().contains('@') {
-        return Err(WebAddressError::ContainsCredentials);
+fn read(text: &str) -> Result<(Origin, PathAndQuery), WebAddressError> {
+    use WebAddressError::{ContainsCredentials, InvalidPort, Malformed};
+
+    // The parser would silently drop some of these.
+    if text.contains(|c: char| c == ' ' || c.is_ascii_control()) {
+        return Err(Malformed);
     }
-    let is_https = match uri.scheme_str() {
-        Some("https") => true,
-        Some("http") => false,
-        _ => return Err(WebAddressError::Malformed),
+    // An unknown scheme selects the generic syntax. For `http`, the parser would repair typos and rewrite hosts as a
+    // browser does.
+    let url = Url::parse(&format!("generic+{text}")).map_err(|error| match error {
+        ParseError::InvalidPort => InvalidPort,
+        _ => Malformed,
+    })?;
+    let (is_https, default_port) = match url.scheme() {
+        "generic+https" => (true, 443),
+        "generic+http" => (false, 80),
+        _ => return Err(Malformed),
     };
-    // `port_u16` does not distinguish an invalid port from a missing one.
-    let port = match authority.as_str().strip_prefix(authority.host()) {
-        Some("" | ":") if is_https => 443,
-        Some("" | ":") => 80,
-        _ => uri.port_u16().ok_or(WebAddressError::InvalidPort)?,
+    let (authority, path) = as_written(text).ok_or(Malformed)?;
+    if authority.contains('@') {
+        return Err(ContainsCredentials);
+    }
+    let host = match url.host() {
+        // The parser takes a backslash for the end of a port.
+        _ if authority.contains('\\') => None,
+        Some(Host::Ipv6(_)) => authority.split(['[', ']']).nth(1),
+        _ => url.host_str(),
     };
-    let host = authority.host().trim_matches(['[', ']']);
-    let place = Address::new(host, port).map_err(|_| WebAddressError::Malformed)?;
-    Ok((uri, place, is_https))
+    let port = url.port().unwrap_or(default_port);
+    let address = Address::new(host.ok_or(Malformed)?, port).map_err(|_| Malformed)?;
+    let slash = if path.starts_with('/') { "" } else { "/" };
+    let target = format!("{slash}{path}").parse().map_err(|_| Malformed)?;
+    Ok((Origin { address, is_https }, target))
+}
+
+/// Returns the authority of a valid URL and everything after it, of which [`Url`] keeps only normalized forms.
+fn as_written(url: &str) -> Option<(&str, &str)> {
+    let (_, rest) = url.split_once("://")?;
+    rest.split_at_checked(rest.find(['/', '?', '#']).unwrap_or(rest.len()))
+}
+
+/// Adds the brackets that a script omits if it writes `https://$IP:$PORT` with an IPv6 address.
+#[must_use]
+pub fn with_ipv6_brackets(url: &str) -> String {
+    let repaired = as_written(url).and_then(|(authority, _)| {
+        let address = Address::parse(authority).ok()?;
+        Some(url.replacen(authority, &address.to_string(), 1))
+    });
+    repaired.unwrap_or_else(|| url.to_owned())
 }
 
 /// An error parsing a [`BaseUrl`].
@@ -122,14 +152,14 @@ impl FromStr for BaseUrl {
     type Err = BaseUrlError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (uri, place, is_https) = read(text).map_err(|_| BaseUrlError)?;
-        if uri.query().is_some() || text.contains('#') {
+        let (Origin { address, is_https }, target) = read(text).map_err(|_| BaseUrlError)?;
+        if target.query().is_some() || text.contains('#') {
             return Err(BaseUrlError);
         }
         Ok(Self {
-            address: place,
+            address,
             is_https,
-            path: BasePath(uri.path().trim_end_matches('/').to_owned()),
+            path: BasePath(target.path().trim_end_matches('/').to_owned()),
         })
     }
 }
@@ -156,6 +186,24 @@ impl<P> WebLocation<P> {
 }
 
 impl BaseUrl {
+    /// Splits a URL into the root of its server, and its path with the query.
+    #[must_use]
+    pub fn split(text: &str) -> Option<(Self, String)> {
+        let (Origin { address, is_https }, target) = read(text).ok()?;
+        let root = Self {
+            address,
+            is_https,
+            path: BasePath(String::new()),
+        };
+        Some((root, target.as_str().to_owned()))
+    }
+
+    /// Returns the path, which is empty or starts with a slash, and never ends with one.
+    #[must_use]
+    pub fn path_prefix(&self) -> &str {
+        &self.path.0
+    }
+
     /// Returns the path of `name` under this base URL.
     #[must_use]
     pub fn file_path(&self, name: &str) -> String {
@@ -202,6 +250,11 @@ mod tests {
             ("siem:9428", WebAddressError::Malformed),
             ("https://siem:80888/in", WebAddressError::InvalidPort),
             ("https://[::1]:8O88/in", WebAddressError::InvalidPort),
+            ("https:siem/in", WebAddressError::Malformed),
+            ("https:/siem/a://b", WebAddressError::Malformed),
+            ("https:///siem", WebAddressError::Malformed),
+            ("https://si\nem/", WebAddressError::Malformed),
+            ("https://siem:1\\in", WebAddressError::Malformed),
             ("/in", WebAddressError::Malformed),
             ("ftp://siem/in", WebAddressError::Malformed),
             ("http://siem/in", WebAddressError::InsecureScheme),
@@ -235,6 +288,23 @@ mod tests {
             "https://w.example/#a",
         ] {
             assert!(text.parse::<BaseUrl>().is_err(), "{text}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn hosts_paths_and_queries_keep_their_spelling(
+            scheme in "https|HTTPS",
+            host in r"[a-cA-C0-9_]{1,4}(\.[a-cA-C0-9-]{1,3}){0,3}\.?|xn--a|\[(FD|fd)00:0{1,4}::[0-9A-F]\]|\[::ffff:10\.0\.0\.1\]",
+            port in proptest::option::of(0..=u16::MAX),
+            path in r"(/(\.|\.\.|%2[eEf]|[a-bA-B{}|@:;=+'%]{0,4})){1,4}",
+            query in r"(\?[a-b=&'/?@{}%]{0,6})?",
+        ) {
+            let written_port = port.map(|port| format!(":{port}")).unwrap_or_default();
+            let text = format!("{scheme}://{host}{written_port}{path}{query}");
+            let address: WebAddress = text.parse().unwrap();
+            assert_eq!(address.to_string(), format!("https://{host}:{}{path}", port.unwrap_or(443)));
+            assert_eq!(address.path(), format!("{path}{query}"));
         }
     }
 }

@@ -16,6 +16,7 @@ use base64::engine::general_purpose::STANDARD;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::ALPN_HTTP1;
+use super::address::{BaseUrl, with_ipv6_brackets};
 use super::client::USER_AGENT;
 use super::host_list::normalized_name;
 use super::outbound::InvalidSetting;
@@ -68,19 +69,20 @@ impl Proxy {
             fix: "set it to http://[USER:PASSWORD@]HOST:PORT, or unset it",
         };
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-        let (is_https, default_port) = match scheme.to_ascii_lowercase().as_str() {
-            "http" => (false, 80),
-            "https" => (true, 443),
-            _ => return Err(invalid("is not an http:// or https:// proxy")),
-        };
+        if !["http", "https"].contains(&scheme.to_ascii_lowercase().as_str()) {
+            return Err(invalid("is not an http:// or https:// proxy"));
+        }
+        // An unencoded password is not valid in a URL, so it is removed first.
         let (credentials, host) = rest.rsplit_once('@').unzip();
-        let host = host.unwrap_or(rest).trim_end_matches('/');
-        let address = Address::parse(host)
-            .or_else(|_| Address::new(host.trim_matches(['[', ']']), default_port));
+        let url = with_ipv6_brackets(&format!("{scheme}://{}", host.unwrap_or(rest)))
+            .parse::<BaseUrl>()
+            .ok()
+            .filter(|url| url.path_prefix().is_empty())
+            .ok_or_else(|| invalid("has an invalid host or port"))?;
         Ok(Self {
             variable,
-            address: address.map_err(|_| invalid("has an invalid host or port"))?,
-            is_https,
+            address: url.host_and_port().clone(),
+            is_https: url.is_https(),
             authorization: credentials.and_then(basic_authorization),
         })
     }
