@@ -1,7 +1,8 @@
 //! A minimal Kubernetes API client with JSON requests and watches, configured in-cluster or from a kubeconfig.
 //!
-//! Credential files are reread for each request, so tokens and certificates can rotate. Only the cluster's own CA is
-//! trusted, and a credential plugin runs only with [`KubernetesAccess::KubeconfigWithExec`].
+//! Credential files are reread for each request, so tokens and certificates can rotate. The system's roots are
+//! trusted only for a kubeconfig without a CA, and a credential plugin runs only with
+//! [`KubernetesAccess::KubeconfigWithExec`].
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -20,12 +21,13 @@ use mintmark_runtime::dial::DialTarget;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::client::{HttpClient, HttpError};
-use mintmark_runtime::http::outbound::https_network;
+use mintmark_runtime::http::outbound::{Proxy, https_network};
 use mintmark_runtime::network::{Address, Network};
 use mintmark_runtime::tls::failure::{TrustSource, explain_tls_failure};
+use mintmark_runtime::tls::system_roots::load_system_roots;
 use mintmark_runtime::tls::web::{CertificateChecks, WebTrust, web_client_config};
 use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -100,7 +102,11 @@ impl KubernetesAccess {
         else {
             return Ok(());
         };
-        let (settings, plugin) = kubeconfig::load_kubeconfig(disk, path, self)?;
+        let (mut settings, plugin) = kubeconfig::load_kubeconfig(disk, path, self)?;
+        // The system's roots are loaded for each request, which leaves only the client certificate to check.
+        if settings.trust.roots.is_empty() {
+            settings.trust.checks = CertificateChecks::None;
+        }
         web_client_config(Arc::new(OsClock), settings.trust)
             .map_err(|error| unusable(path, error))?;
         let installed = plugin.map_or(Ok(()), |plugin| plugin.check_installed(disk));
@@ -182,6 +188,15 @@ struct ConnectionSettings {
     address: Address,
     trust: WebTrust,
     token: Option<String>,
+    route: Route,
+}
+
+/// How to reach an API server that is behind a gateway or a proxy.
+#[derive(Default)]
+struct Route {
+    path_prefix: String,
+    server_name: Option<ServerName<'static>>,
+    proxy: Option<Proxy>,
 }
 
 /// The body of an error response.
@@ -318,19 +333,27 @@ impl KubernetesClient {
             address,
             mut trust,
             token,
+            route,
         } = self.reach().await?;
         trust.allows_tls12 = self.host.outbound.allows_tls12(&address);
         let config = web_client_config(Arc::clone(&self.host.clock), trust)
             .map_err(|error| KubernetesError::UnexpectedResponse(error.to_string()))?;
         let client = HttpClient {
-            network: self.network_towards(&address)?,
-            target: DialTarget::tcp(address, Some(config)),
+            network: self.network_towards(&address, route.proxy.as_ref())?,
+            target: match route.server_name {
+                Some(name) => DialTarget::NamedTls {
+                    address,
+                    name,
+                    config: Arc::new(config),
+                },
+                None => DialTarget::tcp(address, Some(config)),
+            },
             timeout: TIMEOUT,
             response_bytes_max: ANSWER_MAX,
         };
         let mut request = Request::builder()
             .method(method)
-            .uri(path)
+            .uri(format!("{}{path}", route.path_prefix))
             .header(header::ACCEPT, "application/json");
         if let Some(kind) = kind {
             request = request.header(header::CONTENT_TYPE, kind);
@@ -349,14 +372,18 @@ impl KubernetesClient {
 
     /// Applies the proxy to a kubeconfig's cluster, as `kubectl` does. The pod's own API server and the kubelet are
     /// always reached directly.
-    fn network_towards(&self, address: &Address) -> Result<Arc<dyn Network>, KubernetesError> {
+    fn network_towards(
+        &self,
+        address: &Address,
+        proxy: Option<&Proxy>,
+    ) -> Result<Arc<dyn Network>, KubernetesError> {
         let (KubernetesAccess::Kubeconfig(path)
         | KubernetesAccess::SelfContainedKubeconfig(path)
         | KubernetesAccess::KubeconfigWithExec(path)) = &self.access
         else {
             return Ok(Arc::clone(&self.host.network));
         };
-        https_network(&self.host, address, TIMEOUT).map_err(|error| unusable(path, error))
+        https_network(&self.host, address, proxy, TIMEOUT).map_err(|error| unusable(path, error))
     }
 
     /// Adds the explanation to a failed TLS handshake.
@@ -365,7 +392,7 @@ impl KubernetesClient {
             // The kubelet attestor provides its own advice.
             (_, KubernetesAccess::Direct(_))
             | (DialTarget::Unix(_) | DialTarget::UnixOfUser(..), _) => return error,
-            (DialTarget::Tcp { address, .. }, _) => address,
+            (DialTarget::Tcp { address, .. } | DialTarget::NamedTls { address, .. }, _) => address,
         };
         error.map_connect(|cause| {
             explain_tls_failure(cause, &self.host, address, TrustSource::Configured)
@@ -381,6 +408,7 @@ impl KubernetesClient {
                     ..WebTrust::default()
                 },
                 token: Some(self.read_own("token")?),
+                route: Route::default(),
             }),
             KubernetesAccess::Kubeconfig(path)
             | KubernetesAccess::SelfContainedKubeconfig(path)
@@ -403,6 +431,7 @@ impl KubernetesClient {
                         ..WebTrust::default()
                     },
                     token: Some(token),
+                    route: Route::default(),
                 })
             }
         }
@@ -411,6 +440,13 @@ impl KubernetesClient {
     async fn load_kubeconfig(&self, path: &Path) -> Result<ConnectionSettings, KubernetesError> {
         let (mut settings, plugin) =
             kubeconfig::load_kubeconfig(&*self.host.disk, path, &self.access)?;
+        if settings.trust.roots.is_empty() {
+            settings.trust.roots = load_system_roots(&self.host);
+            if settings.trust.roots.is_empty() {
+                let problem = "its cluster has no certificate-authority, and this host has no root certificates; add certificate-authority-data, or set SSL_CERT_FILE";
+                return Err(unusable(path, problem));
+            }
+        }
         let Some(plugin) = plugin else {
             return Ok(settings);
         };

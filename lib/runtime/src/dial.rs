@@ -25,6 +25,15 @@ pub enum DialTarget {
         /// Provides the TLS configuration for each connection.
         tls: Option<ClientConfigSource>,
     },
+    /// A TLS server whose name differs from the host in its address.
+    NamedTls {
+        /// The address to connect to.
+        address: Address,
+        /// The name to send and to verify.
+        name: ServerName<'static>,
+        /// The TLS configuration.
+        config: Arc<ClientConfig>,
+    },
     /// A Unix socket.
     Unix(PathBuf),
     /// A Unix socket whose listening process must run as the given user. Every connection is checked, because the
@@ -53,7 +62,7 @@ impl fmt::Debug for DialTarget {
 impl fmt::Display for DialTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp { address, .. } => write!(f, "{address}"),
+            Self::Tcp { address, .. } | Self::NamedTls { address, .. } => write!(f, "{address}"),
             Self::Unix(path) | Self::UnixOfUser(path, _) => write!(f, "unix:{}", path.display()),
         }
     }
@@ -71,7 +80,9 @@ pub(crate) async fn dial(
 ) -> io::Result<TlsClientStream> {
     let connecting = async {
         match target {
-            DialTarget::Tcp { address, .. } => network.connect(address).await,
+            DialTarget::Tcp { address, .. } | DialTarget::NamedTls { address, .. } => {
+                network.connect(address).await
+            }
             DialTarget::Unix(path) => network.connect_unix(path).await,
             DialTarget::UnixOfUser(path, expected) => {
                 let (stream, uid) = network.connect_unix_with_peer_uid(path).await?;
@@ -95,6 +106,10 @@ pub(crate) async fn dial(
             address,
             tls: Some(source),
         } => secure(stream, address, source, alpn_protocol, timeout).await,
+        DialTarget::NamedTls { name, config, .. } => {
+            let with_alpn = tls::with_default_client_alpn(Arc::clone(config), alpn_protocol);
+            tls::connect(stream, with_alpn, name.clone(), timeout).await
+        }
         _ => Ok(plain(stream)),
     }
 }

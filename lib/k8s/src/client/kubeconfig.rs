@@ -8,14 +8,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mintmark_runtime::config::{self, ConfigFormat};
 use mintmark_runtime::disk::Disk;
-use mintmark_runtime::network::Address;
+use mintmark_runtime::http::address::{BaseUrl, with_ipv6_brackets};
+use mintmark_runtime::http::outbound::Proxy;
 use mintmark_runtime::tls::web::WebTrust;
-use serde::Deserialize;
+use rustls_pki_types::ServerName;
+use serde::{Deserialize, Deserializer};
 use serde_json::json;
 
 use super::exec::Plugin;
 use super::{
-    ConnectionSettings, KubernetesAccess, KubernetesError, certificates, private_key, read,
+    ConnectionSettings, KubernetesAccess, KubernetesError, Route, certificates, private_key, read,
     text_of, unusable,
 };
 
@@ -24,12 +26,9 @@ use super::{
 struct Kubeconfig {
     #[serde(default)]
     current_context: String,
-    #[serde(default)]
-    contexts: Vec<NamedItem>,
-    #[serde(default)]
-    clusters: Vec<NamedItem>,
-    #[serde(default)]
-    users: Vec<NamedItem>,
+    contexts: Option<Vec<NamedItem>>,
+    clusters: Option<Vec<NamedItem>>,
+    users: Option<Vec<NamedItem>>,
 }
 
 /// An element of the contexts, clusters or users list.
@@ -52,32 +51,49 @@ struct Context {
 #[serde(rename_all = "kebab-case")]
 struct Cluster {
     server: String,
+    #[serde(default, deserialize_with = "non_empty")]
     certificate_authority: Option<PathBuf>,
+    #[serde(default, deserialize_with = "non_empty")]
     certificate_authority_data: Option<String>,
     #[serde(default)]
     insecure_skip_tls_verify: bool,
+    #[serde(default, deserialize_with = "non_empty")]
     tls_server_name: Option<String>,
+    #[serde(default, deserialize_with = "non_empty")]
     proxy_url: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct User {
+    #[serde(default, deserialize_with = "non_empty")]
     client_certificate: Option<PathBuf>,
+    #[serde(default, deserialize_with = "non_empty")]
     client_certificate_data: Option<String>,
+    #[serde(default, deserialize_with = "non_empty")]
     client_key: Option<PathBuf>,
+    #[serde(default, deserialize_with = "non_empty")]
     client_key_data: Option<String>,
+    #[serde(default, deserialize_with = "non_empty")]
     token: Option<String>,
-    #[serde(rename = "tokenFile")]
+    #[serde(rename = "tokenFile", default, deserialize_with = "non_empty")]
     token_file: Option<PathBuf>,
+    #[serde(default, deserialize_with = "non_empty")]
     username: Option<String>,
-    #[serde(rename = "as")]
+    #[serde(rename = "as", default, deserialize_with = "non_empty")]
     impersonated_user: Option<String>,
     exec: Option<Plugin>,
     auth_provider: Option<serde::de::IgnoredAny>,
 }
 
-/// Loads the connection settings of the current context, and the plugin that supplies its credentials, if any.
+/// Templates write an empty string for an unused key, which client-go treats as absent.
+fn non_empty<'de, D: Deserializer<'de>, T: From<String>>(input: D) -> Result<Option<T>, D::Error> {
+    let text = Option::<String>::deserialize(input)?;
+    Ok(text.filter(|text| !text.is_empty()).map(T::from))
+}
+
+/// Loads the connection settings of the current context, and the plugin that supplies its credentials, if any. The roots
+/// are empty if the cluster has no CA.
 pub(super) fn load_kubeconfig(
     disk: &dyn Disk,
     path: &Path,
@@ -99,13 +115,13 @@ pub(super) fn load_kubeconfig(
         name => find(config.users, name, |one| one.user).ok_or_else(|| missing("user", name))?,
     };
     check_supported(&cluster, &user, access).map_err(|problem| unusable(path, problem))?;
+    let (server, route) = locate(&cluster).map_err(|problem| unusable(path, problem))?;
 
     let files = KubeconfigFileReader { disk, path };
     let roots = files.either(
         cluster.certificate_authority,
         cluster.certificate_authority_data,
     )?;
-    let roots = roots.ok_or_else(|| unusable(path, "its cluster has no certificate-authority"))?;
     let chain = files.either(user.client_certificate, user.client_certificate_data)?;
     let key = files.either(user.client_key, user.client_key_data)?;
     let identity = match (chain, key) {
@@ -126,8 +142,12 @@ pub(super) fn load_kubeconfig(
         }
         (None, None) => None,
     };
-    let info =
-        json!({"server": cluster.server, "certificate-authority-data": STANDARD.encode(&roots)});
+    let info = json!({
+        "server": cluster.server,
+        "tls-server-name": cluster.tls_server_name,
+        "proxy-url": cluster.proxy_url,
+        "certificate-authority-data": roots.as_ref().map(|pem| STANDARD.encode(pem)),
+    });
     // As in client-go, a static credential takes precedence.
     let plugin = user.exec.filter(|_| token.is_none() && identity.is_none());
     let plugin = plugin.map(|plugin| plugin.resolve(&files.beside(Path::new("")), info));
@@ -135,18 +155,14 @@ pub(super) fn load_kubeconfig(
         .transpose()
         .map_err(|problem| unusable(path, problem))?;
     let settings = ConnectionSettings {
-        address: address(&cluster.server).ok_or_else(|| {
-            unusable(
-                path,
-                format!("{:?} is not https://HOST:PORT", cluster.server),
-            )
-        })?,
+        address: server.host_and_port().clone(),
         trust: WebTrust {
-            roots: certificates(path, &roots)?,
+            roots: roots.map_or(Ok(Vec::new()), |pem| certificates(path, &pem))?,
             identity,
             ..WebTrust::default()
         },
         token,
+        route,
     };
     Ok((settings, plugin))
 }
@@ -158,8 +174,6 @@ fn check_supported(
 ) -> Result<(), String> {
     let unsupported = [
         (cluster.insecure_skip_tls_verify, "insecure-skip-tls-verify"),
-        (cluster.tls_server_name.is_some(), "tls-server-name"),
-        (cluster.proxy_url.is_some(), "proxy-url"),
         (user.auth_provider.is_some(), "auth-provider"),
         (user.impersonated_user.is_some(), "as"),
         (user.username.is_some(), "username"),
@@ -181,22 +195,34 @@ fn check_supported(
 }
 
 fn find<T>(
-    list: Vec<NamedItem>,
+    list: Option<Vec<NamedItem>>,
     name: &str,
     content: impl Fn(NamedItem) -> Option<T>,
 ) -> Option<T> {
-    let found = list.into_iter().find(|one| one.name == name);
+    let found = list?.into_iter().find(|one| one.name == name);
     found.and_then(content)
 }
 
-/// Parses `https://HOST[:PORT][/]`.
-fn address(server: &str) -> Option<Address> {
-    let rest = server.strip_prefix("https://")?;
-    let authority = rest.strip_suffix('/').unwrap_or(rest);
-    let with_port = Address::parse(authority);
-    with_port
-        .or_else(|_| Address::parse(&format!("{authority}:443")))
+fn locate(cluster: &Cluster) -> Result<(BaseUrl, Route), String> {
+    let server = with_ipv6_brackets(&cluster.server)
+        .parse::<BaseUrl>()
         .ok()
+        .filter(BaseUrl::is_https)
+        .ok_or_else(|| format!("{:?} is not https://HOST[:PORT][/PATH]", cluster.server))?;
+    let server_name = cluster.tls_server_name.as_ref().map(|name| {
+        ServerName::try_from(name.clone())
+            .map_err(|_| format!("tls-server-name {name:?} is not a host name or an IP address"))
+    });
+    let proxy = cluster
+        .proxy_url
+        .as_ref()
+        .map(|url| Proxy::parse("proxy-url", url));
+    let route = Route {
+        path_prefix: server.path_prefix().to_owned(),
+        server_name: server_name.transpose()?,
+        proxy: proxy.transpose().map_err(|error| error.to_string())?,
+    };
+    Ok((server, route))
 }
 
 struct KubeconfigFileReader<'a> {
@@ -218,7 +244,8 @@ impl KubeconfigFileReader<'_> {
         data: Option<String>,
     ) -> Result<Option<Vec<u8>>, KubernetesError> {
         if let Some(data) = data {
-            let data = STANDARD.decode(data.trim());
+            // `base64` wraps its output.
+            let data = STANDARD.decode(data.split_whitespace().collect::<String>());
             let data = data.map_err(|_| unusable(self.path, "its data is not base64"))?;
             return Ok(Some(data));
         }

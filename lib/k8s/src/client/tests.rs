@@ -15,6 +15,7 @@ use super::*;
 use crate::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 
 mod exec;
+mod kubeconfigs;
 
 const FOLDER: &str = "/home/me";
 

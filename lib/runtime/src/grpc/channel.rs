@@ -152,6 +152,7 @@ fn endpoint(target: &DialTarget) -> Endpoint {
             let scheme = if tls.is_some() { "https" } else { "http" };
             (address.to_string(), scheme)
         }
+        DialTarget::NamedTls { address, .. } => (address.to_string(), "https"),
         // The authority that gRPC's own clients use for a Unix target.
         DialTarget::Unix(_) | DialTarget::UnixOfUser(..) => (String::from("localhost"), "http"),
     };
@@ -174,7 +175,10 @@ impl Dialer {
     async fn dial(&self) -> io::Result<BoxStream> {
         let limit = self.options.connect_timeout;
         let established = dial(&*self.network, &self.target, ALPN_H2, limit).await?;
-        let is_secure = matches!(&self.target, DialTarget::Tcp { tls: Some(_), .. });
+        let is_secure = matches!(
+            &self.target,
+            DialTarget::Tcp { tls: Some(_), .. } | DialTarget::NamedTls { .. }
+        );
         if let Some(on_connected) = self.options.on_connected.as_ref().filter(|_| is_secure) {
             on_connected(NewTlsConnection {
                 peer_certificates: established.peer_certificates.into(),

@@ -196,6 +196,9 @@ impl HttpClient {
             (None, DialTarget::Tcp { address, tls }) => {
                 HeaderValue::from_str(&authority(address, tls.is_some())).ok()
             }
+            (None, DialTarget::NamedTls { address, .. }) => {
+                HeaderValue::from_str(&authority(address, true)).ok()
+            }
             (None, DialTarget::Unix(_) | DialTarget::UnixOfUser(..)) => None,
         };
         let host = host.unwrap_or_else(|| HeaderValue::from_static("localhost"));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::host_list::{HostList, normalized_name};
-use super::proxy::Proxy;
+pub use super::proxy::Proxy;
 use crate::disk::Disk;
 use crate::environment::Environment;
 use crate::host::Host;
@@ -121,16 +121,22 @@ impl OutboundSettings {
     }
 }
 
-/// Returns the network for HTTPS connections to `address`, which tunnels through the proxy if one applies.
+/// Returns the network for HTTPS connections to `address`, which tunnels through the proxy if one applies. An
+/// `explicit` proxy overrides the environment.
 ///
 /// # Errors
 /// If the proxy's settings are invalid.
 pub fn https_network(
     host: &Host,
     address: &Address,
+    explicit: Option<&Proxy>,
     timeout: Duration,
 ) -> Result<Arc<dyn Network>, Box<dyn Error + Send + Sync>> {
-    Ok(match host.outbound.proxy_for(address, true)? {
+    let proxy = match explicit {
+        Some(proxy) => Some(proxy),
+        None => host.outbound.proxy_for(address, true)?,
+    };
+    Ok(match proxy {
         Some(proxy) => proxy.tunnel(host, timeout)?,
         None => Arc::clone(&host.network),
     })

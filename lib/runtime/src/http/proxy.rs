@@ -46,7 +46,7 @@ const PRIVATE_DOMAINS: [&str; 6] = [
 
 /// A proxy, with its credentials.
 #[derive(Clone, Debug)]
-pub(crate) struct Proxy {
+pub struct Proxy {
     variable: &'static str,
     address: Address,
     is_https: bool,
@@ -63,7 +63,10 @@ impl fmt::Display for Proxy {
 impl Proxy {
     /// Parses `[http[s]://][USER[:PASSWORD]@]HOST[:PORT][/]`. Special characters in a password may be percent-encoded,
     /// but need not be.
-    pub(super) fn parse(variable: &'static str, text: &str) -> Result<Self, InvalidSetting> {
+    ///
+    /// # Errors
+    /// If the URL is invalid. The error names the setting, `variable`, but not its value.
+    pub fn parse(variable: &'static str, text: &str) -> Result<Self, InvalidSetting> {
         let invalid = |problem: &str| InvalidSetting {
             what: format!("{variable} {problem}"),
             fix: "set it to http://[USER:PASSWORD@]HOST:PORT, or unset it",
@@ -116,6 +119,10 @@ impl Proxy {
             StatusCode::PROXY_AUTHENTICATION_REQUIRED | StatusCode::UNAUTHORIZED => format!(
                 "check the user name and password in {variable} (only Basic authentication is supported)"
             ),
+            // NO_PROXY does not affect a proxy that a file specifies.
+            _ if !variable.to_ascii_uppercase().ends_with("_PROXY") => {
+                format!("allow {destination} in the proxy, or remove {variable}")
+            }
             _ => format!("allow {destination} in the proxy, or add {host} to NO_PROXY"),
         };
         let kind = if super::retry::is_temporary_status(status) {
