@@ -22,6 +22,7 @@ mod kills;
 mod kube_apiserver;
 mod library;
 mod manual;
+mod networks;
 mod pinned_seeds;
 mod post_quantum;
 mod post_quantum_authority;
