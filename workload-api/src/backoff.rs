@@ -2,8 +2,7 @@
 //!
 //! The schedule is a pure function of the error, the number of previous failures and a jitter seed, which the caller
 //! generates for each delay. The first reconnect is immediate, and jitter reduces later delays by at most half.
-//! PermissionDenied uses a separate schedule with a minimum delay of one second. By default, its delays are longer than
-//! those for other failures.
+//! PermissionDenied has its own settings, and a minimum delay of one second.
 
 use std::time::Duration;
 
@@ -12,7 +11,9 @@ use crate::error::ClientError;
 /// A stream that stays up this long resets the failure count.
 const STEADY: Duration = Duration::from_secs(10);
 /// Minimum delay after PermissionDenied, regardless of the configuration.
-const DENIED_MIN: Duration = Duration::from_secs(1);
+pub(crate) const DENIED_MIN: Duration = Duration::from_secs(1);
+/// Leaves a second for attestation, so that a waiting process has its identity within five seconds.
+const DEFAULT_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// Exponential backoff settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,9 +32,9 @@ impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
             first: Duration::from_millis(100),
-            longest: Duration::from_secs(5),
+            longest: DEFAULT_DELAY_MAX,
             denied_first: Duration::from_secs(2),
-            denied_longest: Duration::from_secs(30),
+            denied_longest: DEFAULT_DELAY_MAX,
         }
     }
 }
@@ -125,7 +126,7 @@ mod tests {
             .iter()
             .map(Duration::as_millis)
             .collect();
-        assert_eq!(millis, [0, 50, 100, 200, 400, 800, 1_600, 2_500, 2_500]);
+        assert_eq!(millis, [0, 50, 100, 200, 400, 800, 1_600, 2_000, 2_000]);
         let millis: Vec<u128> = delays(&unavailable(), u64::MAX, 4)
             .iter()
             .map(Duration::as_millis)
@@ -134,16 +135,14 @@ mod tests {
     }
 
     #[test]
-    fn wle_n3_denied_callers_wait_at_least_a_second_and_longer_than_after_unavailable() {
-        let (quickest, slowest) = (
-            delays(&denied(), 0, 40),
-            delays(&unavailable(), u64::MAX, 40),
-        );
-        for (denied, unavailable) in quickest.iter().zip(&slowest) {
-            assert!(*denied >= Duration::from_secs(1));
-            assert!(denied > unavailable, "{denied:?} {unavailable:?}");
+    fn wle_n3_denied_callers_wait_at_least_a_second_and_no_less_than_after_unavailable() {
+        for seed in [0, u64::MAX] {
+            let outage = delays(&unavailable(), seed, 40);
+            for (denied, unavailable) in delays(&denied(), seed, 40).iter().zip(&outage) {
+                assert!(*denied >= Duration::from_secs(1));
+                assert!(denied >= unavailable, "{denied:?} {unavailable:?}");
+            }
         }
-        assert_eq!(quickest[39], Duration::from_secs(15));
         // Even a zero delay in the configuration does not cause a busy loop.
         let policy = RetryPolicy {
             denied_first: Duration::ZERO,

@@ -176,19 +176,43 @@ async fn wle_n3_permission_denied_is_retried_slowly_and_without_end() {
         "{pauses:?}"
     );
     assert!(
-        pauses.iter().all(|pause| *pause <= Duration::from_secs(31)),
+        pauses.iter().all(|pause| *pause <= Duration::from_secs(5)),
         "{pauses:?}"
     );
-    assert!((20..60).contains(&pauses.len()), "{pauses:?}");
+    assert!((150..300).contains(&pauses.len()), "{pauses:?}");
     // And when the entry comes, so does the SVID.
     let settings = Settings {
         first_value: None,
         ..agent.settings()
     };
     let waiting = tokio::spawn(X509Source::start(settings));
-    pass(HOUR).await;
+    pass(Duration::from_secs(600)).await;
     agent.say_x509(vec![domain.x509_svid("/w", "", HOUR * 24)], &[]);
     assert!(waiting.await.unwrap().unwrap().svid().is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_process_has_its_identity_within_five_seconds_after_any_outage_and_denial() {
+    let svid = trust_domain("example.org").svid("/w", "");
+    for (outage, denial) in [(0, 1), (0, 40), (4, 0), (4, 7), (9, 3), (60, 0), (60, 20)] {
+        let agent = FakeAgent::new();
+        let status = Status::permission_denied("no identity issued");
+        agent.x509.send_replace(Answer::Failure(status));
+        *agent.away.lock().unwrap() = true;
+        // The sources share a generator, so their delays differ.
+        let sources: Vec<_> = std::iter::repeat_n(agent.settings(), 8)
+            .map(X509Source::spawn)
+            .collect();
+        pass(Duration::from_secs(outage)).await;
+        *agent.away.lock().unwrap() = false;
+        pass(Duration::from_secs(denial)).await;
+        agent.say_x509(vec![svid.clone()], &[]);
+        pass(Duration::from_secs(5)).await;
+        assert!(
+            sources.iter().all(|source| source.svid().is_ok()),
+            "{outage} s, {denial} s"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]
