@@ -122,8 +122,8 @@
 //! | It has used 70% to 90% of the time until either SVID expires | Retires |
 //! | This process gets an SVID under another root, as it does before a planned revocation | Retires |
 //! | The peer's SVID expires | Closes |
-//! | The peer's root leaves the bundle, or the agent withdraws all identities of this process | Retires, and closes within a second |
-//! | An SVID is renewed, or the agent restarts | Stays open |
+//! | The peer's root leaves the bundle, or the agent has denied this process for five seconds | Retires, and closes within a second |
+//! | An SVID is renewed, or the agent restarts or denies this process briefly | Stays open |
 //!
 //! When a connection retires, running requests continue, and new ones use a new connection. A request fails if it is still running
 //! when the connection closes, so **clients must be able to reopen long-lived streams**.

@@ -132,14 +132,24 @@ impl MutualTls {
         }
     }
 
+    /// Only supervised connections may open during a denial, because they close if it lasts.
+    fn for_connections(&self) -> Self {
+        let mut tls = self.clone();
+        if self.is_supervised {
+            tls.source = self.source.with_grace();
+        }
+        tls
+    }
+
     /// Listens on a TCP address. Only connections from the allowed peers are accepted.
     ///
     /// # Errors
     /// [`Error::Listen`] if the address cannot be bound.
     pub async fn listen(&self, address: impl ToSocketAddrs + Display) -> Result<Listener, Error> {
         let place = address.to_string();
-        let supervisor = self.is_supervised.then(|| self.source.clone());
-        Listener::bind(address, self.server_config()?, supervisor)
+        let tls = self.for_connections();
+        let supervisor = self.is_supervised.then(|| tls.source.clone());
+        Listener::bind(address, tls.server_config()?, supervisor)
             .await
             .map_err(|cause| Error::Listen {
                 address: place,
@@ -167,10 +177,11 @@ impl MutualTls {
         retiring: CancellationToken,
     ) -> Result<Connection, Error> {
         let place = address.to_string();
-        let local = LocalIdentity::capture(&self.source)?;
+        let tls = self.for_connections();
+        let local = LocalIdentity::capture(&tls.source)?;
         let unauthorized = Arc::new(OnceLock::new());
         let seen = Arc::clone(&unauthorized);
-        let config = self.client(move |id| drop(seen.set(id.clone())))?;
+        let config = tls.client(move |id| drop(seen.set(id.clone())))?;
         let opened = tokio::time::timeout(CONNECT_LIMIT, open(address, config)).await;
         let mut opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         if self.is_supervised {

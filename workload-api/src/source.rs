@@ -3,8 +3,8 @@
 //! All sources share one loop: it opens a stream, publishes each update atomically, and reopens the stream when it
 //! ends. Updates are validated as a relying party would validate them. A malformed update, a lost connection or an
 //! unavailable agent leaves the last good value in place (decision A-30). PermissionDenied withdraws the value
-//! immediately, and InvalidArgument and Unimplemented stop the loop. The task stops when the last handle to its source
-//! is dropped.
+//! immediately, except from supervised connections and the JWT layers, which outlast a brief denial. InvalidArgument
+//! and Unimplemented stop the loop. The task stops when the last handle to its source is dropped.
 //!
 //! The update types are in [`x509`], [`bundles`] and [`jwt`], and the retry schedule is in [`backoff`].
 //!
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::backoff::{RetryPolicy, RetrySchedule};
+use crate::backoff::{DENIED_MIN, RetryPolicy, RetrySchedule};
 use crate::client::Client;
 use crate::connector::Connector;
 use crate::endpoint::{Endpoint, EndpointError};
@@ -31,6 +31,9 @@ use crate::limits::Limits;
 pub mod bundles;
 pub mod jwt;
 pub mod x509;
+
+/// How long a denial may last before it affects traffic. SPIRE's agent denies workloads while it replaces tainted SVIDs.
+const DENIAL_GRACE: Duration = Duration::from_secs(5);
 
 /// Configuration of a source.
 #[derive(Debug, Clone)]
@@ -112,6 +115,8 @@ pub(crate) trait UpdateFeed: Send + Sync + 'static {
 #[derive(Debug)]
 struct SourceState<T> {
     value: Option<Arc<T>>,
+    /// The withdrawn value, and the end of its grace period.
+    denied: Option<(Arc<T>, Instant)>,
     values: u64,
     problem: Option<Arc<ClientError>>,
     problems: u64,
@@ -122,6 +127,7 @@ impl<T> SourceState<T> {
     const fn new() -> Self {
         Self {
             value: None,
+            denied: None,
             values: 0,
             problem: None,
             problems: 0,
@@ -130,12 +136,15 @@ impl<T> SourceState<T> {
     }
 
     fn failed(&mut self, error: ClientError) {
-        if error.is_no_identity() && self.value.take().is_some() {
+        let now = Instant::now();
+        if let Some(value) = self.value.take_if(|_| error.is_no_identity()) {
+            self.denied = Some((value, now + DENIAL_GRACE));
             self.values = self.values.saturating_add(1);
         } else {
             self.problems = self.problems.saturating_add(1);
         }
         self.over = !error.is_retryable();
+        self.denied.take_if(|(_, end)| self.over || *end <= now);
         self.problem = Some(Arc::new(error));
     }
 }
@@ -144,6 +153,7 @@ impl<T: PartialEq> SourceState<T> {
     /// Stores a new value. Returns true if it differs from the previous one, so that watchers must be notified.
     fn take(&mut self, value: T) -> bool {
         self.problem = None;
+        self.denied = None;
         if self.value.as_deref() == Some(&value) {
             return false;
         }
@@ -225,7 +235,24 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
     }
 
     pub(crate) fn value(&self) -> Result<Arc<T>, SourceError> {
+        self.value_in(&self.held.borrow())
+    }
+
+    /// Like [`Self::value`], but returns a withdrawn value until its grace period ends.
+    pub(crate) fn value_with_grace(&self) -> Result<Arc<T>, SourceError> {
         let held = self.held.borrow();
+        match &held.denied {
+            Some((value, end)) if Instant::now() < *end => Ok(Arc::clone(value)),
+            _ => self.value_in(&held),
+        }
+    }
+
+    /// No event marks this time, so a watcher must wait for it.
+    pub(crate) fn grace_end(&self) -> Option<Instant> {
+        self.held.borrow().denied.as_ref().map(|(_, end)| *end)
+    }
+
+    fn value_in(&self, held: &SourceState<T>) -> Result<Arc<T>, SourceError> {
         match (&held.value, &held.problem) {
             (Some(value), _) => Ok(Arc::clone(value)),
             (None, Some(problem)) if held.over => Err(SourceError::Refused(Arc::clone(problem))),
@@ -334,7 +361,11 @@ async fn run<F: UpdateFeed>(
             None => tracing::warn!(%error, "the agent refused the request"),
         }
         held.send_modify(|held| held.failed(error));
-        let Some(pause) = pause else { return };
+        let Some(mut pause) = pause else { return };
+        // A longer delay could miss an identity that returns within the grace period.
+        if held.borrow().denied.is_some() {
+            pause = pause.min(DENIED_MIN);
+        }
         tokio::time::sleep(pause).await;
     }
 }

@@ -59,6 +59,8 @@ impl TokenCache {
         if self.claim_refresh() {
             match timeout(REFRESH_TIMEOUT, self.fetch()).await {
                 Ok(Ok(token)) => return Ok(token),
+                // The bundles are denied too, so the token shares their grace period.
+                Ok(Err(_)) if self.source.bundles().is_err() => {}
                 Ok(Err(error))
                     if error.is_no_identity() || matches!(error, SourceError::NoSuchHint(_)) =>
                 {
@@ -99,7 +101,7 @@ impl TokenCache {
     fn usable(&self) -> Result<Option<JwtToken>, SourceError> {
         let mut slot = self.cached();
         let cached = slot.take();
-        let (bundles, now) = (self.source.bundles()?, self.source.now());
+        let (bundles, now) = (self.source.bundles_with_grace()?, self.source.now());
         let is_trusted = |cached: &CachedToken| {
             Arc::ptr_eq(&cached.bundles, &bundles)
                 || bundles
@@ -126,7 +128,7 @@ impl TokenCache {
     }
 
     async fn fetch(&self) -> Result<JwtToken, SourceError> {
-        let bundles = self.source.bundles()?;
+        let bundles = self.source.bundles_with_grace()?;
         let token = match &self.hint {
             Some(hint) => self.source.fetch_with_hint(&self.audience, hint).await?,
             None => self.source.fetch(&self.audience).await?,

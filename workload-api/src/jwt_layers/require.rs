@@ -3,6 +3,7 @@
 use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
@@ -12,7 +13,6 @@ use tonic::server::NamedService;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use crate::error::SourceError;
 use crate::{AllowedPeers, JwtSource};
 
 /// A layer that accepts only requests with a valid JWT-SVID of an allowed peer, and adds the [`VerifiedJwtSvid`] to
@@ -22,7 +22,7 @@ use crate::{AllowedPeers, JwtSource};
 /// |--|--|--|
 /// | The token is missing or invalid | 401 | `Unauthenticated` |
 /// | Its subject is not allowed | 403 | `PermissionDenied` |
-/// | The agent has withdrawn this process's bundles | 503 | `Unavailable` |
+/// | The agent has denied this process for five seconds | 503 | `Unavailable` |
 #[derive(Debug, Clone)]
 pub struct RequireJwtLayer(Arc<Verifier>);
 
@@ -95,7 +95,11 @@ impl Verifier {
     fn verify(&self, headers: &HeaderMap) -> Result<VerifiedJwtSvid, Status> {
         let token = bearer_token(headers)
             .ok_or_else(|| Status::unauthenticated("the request needs one bearer token"))?;
-        match self.source.verify(token, &self.audience) {
+        let bundles = self
+            .source
+            .bundles_with_grace()
+            .map_err(|_| Status::unavailable("the service has no JWT bundles"))?;
+        match bundles.verify(token, &self.audience, self.source.now(), Duration::ZERO) {
             Ok(token) if self.peers.admits(&token.spiffe_id) => Ok(token),
             Ok(VerifiedJwtSvid { spiffe_id, .. }) => {
                 self.peers.log_refusal(&spiffe_id);
@@ -104,13 +108,12 @@ impl Verifier {
                 )))
             }
             // The reason would reveal the trusted domains to an unauthenticated caller.
-            Err(SourceError::NotAToken(error)) => {
+            Err(error) => {
                 tracing::debug!(%error, "rejected a JWT-SVID");
                 Err(Status::unauthenticated(
                     "the token is not a valid JWT-SVID for this service",
                 ))
             }
-            Err(_) => Err(Status::unavailable("the service has no JWT bundles")),
         }
     }
 }

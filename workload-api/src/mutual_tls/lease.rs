@@ -1,7 +1,7 @@
 //! The period for which a handshake's result remains valid.
 //!
 //! A lease first *retires*, which tells the connection's owner to move to a new connection, and later *ends*, which
-//! fails all I/O. Its task wakes only for an update from the agent or for one of these two deadlines.
+//! fails all I/O. Its task wakes only for an update from the agent or for a deadline.
 
 use std::io;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use mintmark_identity::svid::x509::verify::{Usage, VerifiedX509Svid};
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
 use rustls_pki_types::CertificateDer;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -164,9 +165,11 @@ async fn supervise(
         } else {
             retire_at.min(expiry)
         };
+        let due = Instant::now() + deadline.since(now);
+        let wake_at = local.source.grace_end().map_or(due, |end| end.min(due));
         tokio::select! {
             Some(_) = updates.next() => {}
-            () = tokio::time::sleep(deadline.since(now)) => {}
+            () = tokio::time::sleep_until(wake_at) => {}
         }
     }
 }

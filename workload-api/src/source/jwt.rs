@@ -145,6 +145,11 @@ impl JwtSource {
         self.0.bundles.watch()
     }
 
+    /// Like [`Self::bundles`], but unaffected by a brief denial.
+    pub(crate) fn bundles_with_grace(&self) -> Result<Arc<JwtBundles>, SourceError> {
+        self.0.bundles.value_with_grace()
+    }
+
     pub(crate) fn now(&self) -> Timestamp {
         self.0.bundles.settings().now()
     }

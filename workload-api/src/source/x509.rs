@@ -15,6 +15,7 @@ use mintmark_identity::svid::x509::x509_svid::X509Svid;
 use mintmark_identity::tls;
 use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
+use tokio::time::Instant;
 
 use super::bundles::X509Bundles;
 use super::{Settings, SourceTask, UpdateFeed, Watch};
@@ -202,6 +203,8 @@ pub struct X509Source {
     running: Arc<SourceTask<X509Context>>,
     /// Selects the identity to present; `None` selects the default.
     hint: Option<Arc<str>>,
+    /// Set only in the private handles of supervised connections.
+    has_grace: bool,
 }
 
 impl X509Source {
@@ -232,6 +235,7 @@ impl X509Source {
         Self {
             running: Arc::new(running),
             hint: None,
+            has_grace: false,
         }
     }
 
@@ -249,8 +253,8 @@ impl X509Source {
                 Err(SourceError::NoSuchHint(hint.to_owned()))
             }
             found => found.map(|()| Self {
-                running: Arc::clone(&self.running),
                 hint: Some(Arc::from(hint)),
+                ..self.clone()
             }),
         }
     }
@@ -301,7 +305,23 @@ impl X509Source {
     /// # Errors
     /// [`SourceError::Withdrawn`] if the agent reports that this process no longer has an identity.
     pub fn context(&self) -> Result<Arc<X509Context>, SourceError> {
-        self.running.value()
+        if self.has_grace {
+            self.running.value_with_grace()
+        } else {
+            self.running.value()
+        }
+    }
+
+    /// Returns a handle that keeps its SVIDs and bundles through a brief denial.
+    pub(crate) fn with_grace(&self) -> Self {
+        Self {
+            has_grace: true,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn grace_end(&self) -> Option<Instant> {
+        self.running.grace_end()
     }
 
     /// Verifies a peer's chain, leaf first, against the current bundles.

@@ -10,7 +10,7 @@ use axum::Router;
 use axum::extract::ConnectInfo;
 use axum::routing::{get, post};
 use mintmark_workload_api::source::Settings;
-use mintmark_workload_api::testing::{FakeAgent, FakeTrustDomain};
+use mintmark_workload_api::testing::{Answer, FakeAgent, FakeTrustDomain};
 use mintmark_workload_api::types::{Clock as _, ManualClock, SystemClock};
 use mintmark_workload_api::{
     AllowedPeers, Error, MutualTls, PeerId, PeerJwt, SpiffeId, X509Source,
@@ -38,6 +38,13 @@ impl Workload {
         let mut updates = self.source.watch();
         updates.next().await;
         self.agent.api().say_x509(vec![svid], &[]);
+        updates.next().await;
+    }
+
+    async fn deny(&self) {
+        let mut updates = self.source.watch();
+        updates.next().await;
+        self.agent.withdraw();
         updates.next().await;
     }
 
@@ -81,6 +88,13 @@ fn app() -> Router {
         .route("/port", get(port))
         .route("/token", get(async |_: PeerJwt| ()))
         .route("/hang", get(pending::<()>))
+}
+
+/// Jumps ahead. A clock that stayed paused would also advance while the sockets are busy.
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
 }
 
 async fn soon<T>(future: impl Future<Output = T>) -> T {
@@ -228,7 +242,7 @@ async fn either_side_ends_running_requests_when_its_peer_is_revoked() {
 }
 
 #[tokio::test]
-async fn only_a_supervised_connection_ends_within_a_second_of_a_revocation_or_withdrawal() {
+async fn only_a_supervised_connection_ends_within_a_second_of_a_revocation_or_lasting_denial() {
     for is_withdrawal in [false, true] {
         let ([_, new], server, client) = setup().await;
         let mut listener = server.tls.listen("127.0.0.1:0").await.unwrap();
@@ -237,7 +251,10 @@ async fn only_a_supervised_connection_ends_within_a_second_of_a_revocation_or_wi
         let mut supervised = tls.connect(listener.local_addr()).await.unwrap();
         let _accepted = (listener.accept().await, listener.accept().await);
         if is_withdrawal {
-            client.agent.withdraw();
+            client.deny().await;
+            // The grace period must end even if the agent never responds again.
+            client.agent.api().x509.send_replace(Answer::Silence);
+            skip(Duration::from_secs(5)).await;
         } else {
             client.update(&new, &[&new], HOUR).await;
         }
@@ -357,4 +374,34 @@ async fn a_shutdown_waits_for_running_requests() {
         server.serve_with_shutdown(Router::new().route("/", get(handler)), signal.notified());
     let (response, ()) = tokio::join!(request.send(), soon(serving));
     assert_eq!(response.unwrap().headers()["connection"], "close");
+}
+
+#[tokio::test]
+async fn a_brief_denial_closes_no_connection_and_fails_no_new_one() {
+    for is_server_denied in [true, false] {
+        let (_, server, client) = setup().await;
+        let url = format!("{}/port", server.serve(app()).await);
+        let http = client.tls.http_client().unwrap();
+        let port = async || http.get(&url).send().await.unwrap().text().await.unwrap();
+        let before = port().await;
+
+        let side = if is_server_denied { &server } else { &client };
+        side.deny().await;
+        skip(Duration::from_secs(1)).await;
+        soon(side.agent.api().called("FetchX509SVID", 2)).await;
+        side.source.svid().unwrap_err();
+        client
+            .tls
+            .http_client()
+            .unwrap()
+            .get(&url)
+            .send()
+            .await
+            .unwrap();
+
+        side.agent.give(&[side.path]);
+        side.source.with_hint(&side.path[1..]).await.unwrap();
+        skip(Duration::from_secs(10)).await;
+        assert_eq!(port().await, before);
+    }
 }

@@ -100,6 +100,8 @@ async fn only_a_valid_token_of_an_allowed_peer_reaches_the_handler() {
     refuses(&[&bearer(&fixture.domain, "/orders", "other")], 401, "16").await;
     refuses(&[&bearer(&fixture.domain, "/web", "web")], 403, "7").await;
     fixture.change(FakeAgent::withdraw).await;
+    assert_eq!(fixture.respond("text/plain", &[&valid]).await.status(), 200);
+    fixture.header_after(5).await;
     refuses(&[&valid], 503, "14").await;
 }
 
@@ -157,8 +159,11 @@ async fn a_token_is_dropped_with_its_key_or_its_identity() {
     assert_eq!(fixture.header_after(31).await, None);
     fixture.agent.give(&["/orders"]);
     assert!(fixture.header_after(0).await.is_some());
+    let cached = fixture.header_after(29).await.unwrap();
     fixture.change(FakeAgent::withdraw).await;
-    assert_eq!(fixture.header_after(0).await, None);
+    // A refresh falls into the grace period.
+    assert_eq!(fixture.header_after(1).await, Some(cached));
+    assert_eq!(fixture.header_after(4).await, None);
 }
 
 #[tokio::test]
