@@ -121,6 +121,7 @@
 //! |--|--|
 //! | It has used 70% to 90% of the time until either SVID expires | Retires |
 //! | This process gets an SVID under another root, as it does before a planned revocation | Retires |
+//! | The peer still uses the root that this process has just left | Retires after a second |
 //! | The peer's SVID expires | Closes |
 //! | The peer's root leaves the bundle, or the agent has denied this process for five seconds | Retires, and closes within a second |
 //! | An SVID is renewed, or the agent restarts or denies this process briefly | Stays open |
@@ -128,8 +129,9 @@
 //! When a connection retires, running requests continue, and new ones use a new connection. A request fails if it is still running
 //! when the connection closes, so **clients must be able to reopen long-lived streams**.
 //!
-//! A peer that uses another library may stay on a connection until its old root is revoked. Its running requests then have half a
-//! second to finish.
+//! `mintmark authority rotate` revokes the old root as early as five seconds after the last renewal. Requests of up to two seconds finish,
+//! even if the peer uses another library. They get only half a second if such a peer is in another trust domain, or renews over ten minutes
+//! after this process (one minute, if this process was due for renewal anyway). With `--keep-old`, no request is cut.
 //!
 //! # JWTs
 //!

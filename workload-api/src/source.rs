@@ -30,6 +30,7 @@ use crate::limits::Limits;
 
 pub mod bundles;
 pub mod jwt;
+mod outgoing_roots;
 pub mod x509;
 
 /// How long a denial may last before it affects traffic. SPIRE's agent denies workloads while it replaces tainted SVIDs.

@@ -23,6 +23,9 @@ use crate::source::x509::{X509Context, X509Source};
 /// How long running requests may continue after a revocation. An honest peer that uses another library still has
 /// connections with its previous SVID.
 const REVOCATION_DRAIN: Duration = Duration::from_millis(500);
+/// How long a connection takes new requests if its peer has yet to leave an outgoing root. Only a new handshake shows
+/// that it has, and the revocation can follow five seconds later.
+const OUTGOING_ROOT_USE: Duration = Duration::from_secs(1);
 
 /// The local side of a handshake. It must be captured beforehand, so that a renewal during the handshake is noticed.
 #[derive(Debug)]
@@ -179,6 +182,14 @@ async fn supervise(
 fn retirement_time(local: &LocalIdentity, peer: &Peer) -> Timestamp {
     let settings = local.source.settings();
     let now = settings.clock.now();
+    if peer.svid.anchor_id != local.anchor_id
+        && local
+            .source
+            .outgoing_roots()
+            .awaits_renewal(&peer.svid, now)
+    {
+        return now.saturating_add(OUTGOING_ROOT_USE);
+    }
     let remaining = peer
         .svid
         .chain_validity

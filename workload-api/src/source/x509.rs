@@ -18,6 +18,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::time::Instant;
 
 use super::bundles::X509Bundles;
+use super::outgoing_roots::OutgoingRoots;
 use super::{Settings, SourceTask, UpdateFeed, Watch};
 use crate::client::x509::{X509Identity, X509Stream, X509Update};
 use crate::client::{Client, X509Authorities};
@@ -90,6 +91,11 @@ impl X509Context {
     #[must_use]
     pub fn identities(&self) -> &[HeldIdentity] {
         &self.identities
+    }
+
+    /// Returns each identity with the ID of its root.
+    pub(super) fn anchored_identities(&self) -> impl Iterator<Item = (&HeldIdentity, &String)> {
+        self.identities.iter().zip(&self.anchor_ids)
     }
 
     /// Returns the default identity (Workload API, section 8).
@@ -201,6 +207,7 @@ fn checked(
 #[derive(Debug, Clone)]
 pub struct X509Source {
     running: Arc<SourceTask<X509Context>>,
+    outgoing_roots: Arc<OutgoingRoots>,
     /// Selects the identity to present; `None` selects the default.
     hint: Option<Arc<str>>,
     /// Set only in the private handles of supervised connections.
@@ -221,19 +228,20 @@ impl X509Source {
     /// # Errors
     /// [`SourceError::Refused`] if the agent rejects the request permanently, or [`SourceError::NotReady`] on timeout.
     pub async fn start(settings: Settings) -> Result<Self, SourceError> {
-        Ok(Self::over(SourceTask::start(Svids, settings).await?))
+        let source = Self::spawn(settings);
+        source.running.wait_for_value(|_| true).await?;
+        Ok(source)
     }
 
     /// Subscribes to the agent without waiting. Use this to [watch](Self::watch) events from the first connection
     /// attempt.
     #[must_use]
     pub fn spawn(settings: Settings) -> Self {
-        Self::over(SourceTask::spawn(Svids, settings))
-    }
-
-    fn over(running: SourceTask<X509Context>) -> Self {
+        let outgoing_roots = Arc::default();
+        let feed = Svids(Arc::clone(&outgoing_roots));
         Self {
-            running: Arc::new(running),
+            running: Arc::new(SourceTask::spawn(feed, settings)),
+            outgoing_roots,
             hint: None,
             has_grace: false,
         }
@@ -271,7 +279,7 @@ impl X509Source {
 
     pub(crate) fn svid_and_anchor_id(&self) -> Result<(Arc<X509Svid>, String), SourceError> {
         let context = self.context()?;
-        let mut identities = context.identities.iter().zip(&context.anchor_ids);
+        let mut identities = context.anchored_identities();
         let (identity, anchor_id) = match self.hint.as_deref() {
             Some(hint) => identities
                 .find(|(identity, _)| identity.hint == hint)
@@ -338,6 +346,10 @@ impl X509Source {
         Ok(context.bundles().verify(chain, now, usage)?)
     }
 
+    pub(crate) fn outgoing_roots(&self) -> &OutgoingRoots {
+        &self.outgoing_roots
+    }
+
     pub(crate) fn settings(&self) -> &Settings {
         self.running.settings()
     }
@@ -389,7 +401,7 @@ impl tls::BundleSource for X509Source {
     }
 }
 
-struct Svids;
+struct Svids(Arc<OutgoingRoots>);
 
 impl UpdateFeed for Svids {
     type Value = X509Context;
@@ -405,6 +417,8 @@ impl UpdateFeed for Svids {
         settings: &Settings,
     ) -> Result<X509Context, ClientError> {
         let update = stream.next().await?;
-        X509Context::check(update, &settings.limits, settings.now())
+        let context = X509Context::check(update, &settings.limits, settings.now())?;
+        self.0.record(&context, settings.now());
+        Ok(context)
     }
 }

@@ -299,11 +299,12 @@ async fn a_connection_retires_before_the_peers_svid_expires_and_ends_with_it() {
 
 #[tokio::test]
 async fn a_connection_survives_a_renewal_but_moves_when_either_side_changes_its_root() {
-    let ([old, new], server, client) = setup().await;
-    let url = format!("{}/port", server.serve(app()).await);
-    let http = client.tls.http_client().unwrap();
-    let port = async || http.get(&url).send().await.unwrap().text().await.unwrap();
-    for side in [&server, &client] {
+    for is_server_renewed in [true, false] {
+        let ([old, new], server, client) = setup().await;
+        let url = format!("{}/port", server.serve(app()).await);
+        let http = client.tls.http_client().unwrap();
+        let port = async || http.get(&url).send().await.unwrap().text().await.unwrap();
+        let side = if is_server_renewed { &server } else { &client };
         let before = port().await;
         for (issuer, is_kept) in [(&old, true), (&new, false)] {
             side.update(issuer, &[&old, &new], HOUR).await;
