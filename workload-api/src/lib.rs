@@ -69,7 +69,7 @@
 //!
 //! [`HttpClient`](adapters::HttpClient) sends reqwest's requests and returns its responses, but manages the connections itself. If you
 //! need a `reqwest::Client`, for redirects, proxies or cookies, pass [`MutualTls::client_config`] to its `tls_backend_preconfigured`.
-//! Also set `https_only(true)`, or an `http` URL or redirect bypasses authentication.
+//! That method needs reqwest's `rustls` feature. Also set `https_only(true)`, or an `http` URL or redirect bypasses authentication.
 //! A revocation does not close that client's open connections.
 //!
 //! # gRPC with tonic

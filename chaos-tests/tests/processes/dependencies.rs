@@ -175,6 +175,7 @@ fn the_library_forces_no_tls_provider_server_protocol_or_full_tokio_on_applicati
     for (package, feature) in [
         ("rustls ", "aws_lc_rs"),
         ("mintmark-proto ", "all-protocols"),
+        ("reqwest ", "tls"),
         ("tokio ", "full"),
     ] {
         let line = tree.lines().find(|line| line.starts_with(package)).unwrap();

@@ -15,6 +15,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper_util::client::legacy::{self, connect};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use reqwest::{Body, IntoUrl, Request, Response, ResponseBuilderExt as _};
+use rustls::ClientConfig;
 use tokio::time::Sleep;
 use tonic::codegen::BoxFuture;
 use tower::util::BoxCloneSyncService;
@@ -49,7 +50,6 @@ impl MutualTls {
     /// # Errors
     /// [`Error::Tls`] or [`Error::Request`], which do not happen in practice.
     pub fn http_client(&self) -> Result<HttpClient, Error> {
-        let builder = reqwest::Client::builder().tls_backend_preconfigured(self.client_config()?);
         let pool = Pool::new(self, "http/1.1", |dialer| {
             let connector = tower::service_fn(move |uri| dialer.clone().dial(uri));
             legacy::Client::builder(TokioExecutor::new())
@@ -58,10 +58,31 @@ impl MutualTls {
         });
         Ok(HttpClient {
             pool: Arc::new(pool),
-            builder: builder.build().map_err(failed)?,
+            builder: request_factory(self.client_config()?).map_err(failed)?,
             jwt: None,
         })
     }
+}
+
+/// Builds a client with whichever TLS features the application has enabled in reqwest. Its default configuration could
+/// panic for lack of a rustls provider, or fail for lack of system roots.
+fn request_factory(config: ClientConfig) -> reqwest::Result<reqwest::Client> {
+    #[allow(
+        dead_code,
+        reason = "reqwest's own method takes precedence if it has TLS"
+    )]
+    trait WithoutTls: Sized {
+        fn tls_backend_preconfigured(self, _: ClientConfig) -> Self {
+            self
+        }
+    }
+    impl WithoutTls for reqwest::ClientBuilder {}
+
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(config)
+        .build()
+        // With only native-tls, reqwest rejects a rustls configuration.
+        .or_else(|_| reqwest::Client::builder().build())
 }
 
 fn failed(cause: impl Into<BoxError>) -> Error {

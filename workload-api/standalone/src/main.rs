@@ -20,6 +20,8 @@ use tonic_health::pb::health_client::HealthClient;
 
 #[tokio::main]
 async fn main() -> Result<()> {
+    // This panics if a dependency enables TLS in reqwest. It comes first, because rustls installs a provider below.
+    let _ = mintmark_workload_api::types::reqwest::Client::new();
     // This panics if a dependency enables a second provider.
     let _ = rustls::ClientConfig::builder();
 
