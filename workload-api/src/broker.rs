@@ -37,6 +37,7 @@ use crate::client::Client;
 use crate::connector::{Connecting, Connector};
 use crate::endpoint::EndpointError;
 use crate::error::ClientError;
+use crate::mutual_tls::{no_server_name, server_name};
 use crate::peers::AllowedPeers;
 use crate::source::x509::X509Source;
 
@@ -160,14 +161,22 @@ async fn open(
         BrokerEndpoint::Unix(path) => {
             let dial = tower::service_fn(move |_: Uri| {
                 let (path, config) = (path.clone(), Arc::clone(&config));
-                async move { secure(tokio::net::UnixStream::connect(path).await?, config).await }
+                async move {
+                    secure(
+                        tokio::net::UnixStream::connect(path).await?,
+                        no_server_name(),
+                        config,
+                    )
+                    .await
+                }
             });
             channel.connect_with_connector(dial).await
         }
         BrokerEndpoint::Tcp(address) => {
             let dial = tower::service_fn(move |_: Uri| {
                 let (address, config) = (address.clone(), Arc::clone(&config));
-                async move { secure(tokio::net::TcpStream::connect(address).await?, config).await }
+                let name = server_name(&address);
+                async move { secure(tokio::net::TcpStream::connect(address).await?, name, config).await }
             });
             channel.connect_with_connector(dial).await
         }
@@ -176,11 +185,9 @@ async fn open(
 
 async fn secure<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
+    name: ServerName<'static>,
     config: Arc<ClientConfig>,
 ) -> io::Result<TokioIo<TlsStream<S>>> {
-    // rustls requires a server name, but this name is neither sent nor checked. The peer is verified by its SPIFFE ID
-    // instead.
-    let name = ServerName::from(std::net::IpAddr::from([127, 0, 0, 1]));
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     Ok(TokioIo::new(stream))
 }

@@ -23,7 +23,7 @@
 //!
 //! # Authorize peers
 //!
-//! Every server and client must state whom it accepts. Host names are never checked.
+//! Every server and client must state whom it accepts. Clients send the host name (SNI) for proxies that route by it, but never check it.
 //!
 //! ```
 //! use mintmark_workload_api::AllowedPeers;
@@ -127,7 +127,7 @@
 //! | An SVID is renewed, or the agent restarts or denies this process briefly | Stays open |
 //!
 //! When a connection retires, running requests continue, and new ones use a new connection. A request fails if it is still running
-//! when the connection closes, so **clients must be able to reopen long-lived streams**.
+//! when the connection closes, so **clients must be able to reopen long-lived streams**. The channel reports this as `Unavailable`.
 //!
 //! `mintmark authority rotate` revokes the old root as early as five seconds after the last renewal. Requests of up to two seconds finish,
 //! even if the peer uses another library. They get only half a second if such a peer is in another trust domain, or renews over ten minutes

@@ -36,7 +36,7 @@ use lease::LocalIdentity;
 pub use listener::Listener;
 
 /// Timeout for connecting, including the TLS handshake.
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
 /// Mutual TLS between this process and a set of allowed peers.
 ///
@@ -157,7 +157,7 @@ impl MutualTls {
             })
     }
 
-    /// Connects to a peer at a TCP address.
+    /// Connects to a peer at a TCP address, and sends its host name in the handshake (SNI).
     ///
     /// # Errors
     /// [`Error::Identity`] if this process has no SVID, [`Error::WrongPeer`] if the server is not an allowed peer, or
@@ -166,23 +166,24 @@ impl MutualTls {
         &self,
         address: impl ToSocketAddrs + Display,
     ) -> Result<Connection, Error> {
-        self.connect_with_token(address, CancellationToken::new())
+        self.connect_over(address.to_string(), dial(address), CancellationToken::new())
             .await
     }
 
-    /// Cancels `retiring` when a supervised connection retires.
-    pub(crate) async fn connect_with_token(
+    /// Secures the connection that `tcp` opens to `place`. Cancels `retiring` when a supervised connection retires.
+    pub(crate) async fn connect_over(
         &self,
-        address: impl ToSocketAddrs + Display,
+        place: String,
+        tcp: impl Future<Output = io::Result<TcpStream>>,
         retiring: CancellationToken,
     ) -> Result<Connection, Error> {
-        let place = address.to_string();
         let tls = self.for_connections();
         let local = LocalIdentity::capture(&tls.source)?;
         let unauthorized = Arc::new(OnceLock::new());
         let seen = Arc::clone(&unauthorized);
         let config = tls.client(move |id| drop(seen.set(id.clone())))?;
-        let opened = tokio::time::timeout(CONNECT_LIMIT, open(address, config)).await;
+        let opened =
+            tokio::time::timeout(CONNECT_LIMIT, open(tcp, server_name(&place), config)).await;
         let mut opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         if self.is_supervised {
             opened = opened.and_then(|connection| connection.supervise(local, retiring));
@@ -204,14 +205,26 @@ impl MutualTls {
     }
 }
 
-async fn open(address: impl ToSocketAddrs, config: ClientConfig) -> io::Result<Connection> {
-    let tcp = dial(address).await?;
-    tcp.set_nodelay(true)?;
-    // rustls requires a server name, but this name is neither sent nor checked. The peer is verified by its SPIFFE ID
-    // instead.
-    let name = ServerName::from(IpAddr::V4(Ipv4Addr::LOCALHOST));
+/// Returns the name to send for `HOST:PORT`. Proxies route by it, but the peer is verified only by its SPIFFE ID.
+pub(crate) fn server_name(address: &str) -> ServerName<'static> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    ServerName::try_from(host.to_owned()).unwrap_or_else(|_| no_server_name())
+}
+
+/// rustls requires a name, but does not send an IP address.
+pub(crate) fn no_server_name() -> ServerName<'static> {
+    IpAddr::V4(Ipv4Addr::LOCALHOST).into()
+}
+
+async fn open(
+    tcp: impl Future<Output = io::Result<TcpStream>>,
+    name: ServerName<'static>,
+    config: ClientConfig,
+) -> io::Result<Connection> {
+    let socket = tcp.await?;
+    socket.set_nodelay(true)?;
     let stream = TlsConnector::from(Arc::new(config))
-        .connect(name, tcp)
+        .connect(name, socket)
         .await?;
     Connection::from_tls_stream(stream.into())
 }

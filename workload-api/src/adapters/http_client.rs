@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Uri};
 use http_body::{Frame, SizeHint};
 use hyper::body::{Bytes, Incoming};
@@ -23,6 +23,8 @@ use tower::{BoxError, Service, ServiceExt as _};
 
 use super::pool::Pool;
 use crate::{AttachJwtLayer, Connection, Error, MutualTls};
+
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 type Connector = BoxCloneSyncService<Uri, TokioIo<Connection>, Error>;
 
@@ -50,7 +52,26 @@ impl MutualTls {
     /// # Errors
     /// [`Error::Tls`] or [`Error::Request`], which do not happen in practice.
     pub fn http_client(&self) -> Result<HttpClient, Error> {
-        let pool = Pool::new(self, "http/1.1", |dialer| {
+        self.http_client_with(|_| {})
+    }
+
+    /// Like [`Self::http_client`], with hyper's TCP options, such as keep-alive. The defaults are those of reqwest, which
+    /// notice a vanished host within a minute. The connect timeout is always ten seconds.
+    ///
+    /// # Errors
+    /// See [`Self::http_client`].
+    pub fn http_client_with(
+        &self,
+        configure: impl FnOnce(&mut connect::HttpConnector),
+    ) -> Result<HttpClient, Error> {
+        let mut tcp = connect::HttpConnector::new();
+        tcp.set_keepalive(Some(KEEP_ALIVE));
+        tcp.set_keepalive_interval(Some(KEEP_ALIVE));
+        tcp.set_keepalive_retries(Some(3));
+        #[cfg(target_os = "linux")]
+        tcp.set_tcp_user_timeout(Some(KEEP_ALIVE * 2));
+        configure(&mut tcp);
+        let pool = Pool::new(self, tcp, "http/1.1", |dialer| {
             let connector = tower::service_fn(move |uri| dialer.clone().dial(uri));
             legacy::Client::builder(TokioExecutor::new())
                 .pool_timer(TokioTimer::new())
@@ -142,6 +163,10 @@ impl HttpClient {
     }
 
     async fn send(&self, mut request: Request) -> Result<http::Response<Incoming>, Error> {
+        request
+            .headers_mut()
+            .entry(ACCEPT)
+            .or_insert(HeaderValue::from_static("*/*"));
         if let Some(jwt) = &self.jwt {
             request
                 .headers_mut()

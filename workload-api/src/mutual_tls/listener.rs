@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -147,11 +147,23 @@ async fn accept_all(
             match result {
                 // Sending fails only if the listener was dropped.
                 Ok(connection) => drop(ready.send(connection).await),
-                Err(error) => tracing::debug!(%address, %error, "a TLS handshake failed"),
+                Err(error) => log_failure(address, &error),
             }
             drop(place);
         });
     }
+}
+
+fn log_failure(address: SocketAddr, error: &io::Error) {
+    // Unauthenticated clients must not be able to fill the log.
+    static WARNING: Once = Once::new();
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    if let Some(rustls::Error::PeerIncompatible(_)) = cause {
+        WARNING.call_once(|| {
+            tracing::warn!(%address, %error, "rejected a client with incompatible TLS settings: enable TLS 1.3 in it (logged once)");
+        });
+    }
+    tracing::debug!(%address, %error, "a TLS handshake failed");
 }
 
 /// Finds the host with the most slow handshakes and aborts them, so that one host cannot lock out the others. Completed

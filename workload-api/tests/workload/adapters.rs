@@ -199,8 +199,17 @@ async fn clients_refuse_plaintext_urls_and_name_a_wrong_server() {
         plaintext.as_str(),
         "https://web.test:84430",
         "https://:8443",
+        "https://localhost:",
+        "https://localhost:8x43",
+        "https://[::1]:-1",
+        "https://::1:8443",
     ] {
         assert!(matches!(tls.channel(url), Err(Error::Url(_))), "{url}");
+    }
+
+    for mistyped in [format!("{url}x"), format!("{url}00")] {
+        let error = http.get(mistyped).send().await.unwrap_err();
+        assert!(format!("{error:?}").contains("invalid port"), "{error:?}");
     }
 
     let error = http.get(&url).send().await.unwrap_err();
@@ -235,7 +244,8 @@ async fn either_side_ends_running_requests_when_its_peer_is_revoked() {
 
         let verifier = if is_client_revoked { &server } else { &client };
         verifier.update(&new, &[&new], HOUR).await;
-        soon(stream.message()).await.unwrap_err();
+        let status = soon(stream.message()).await.unwrap_err();
+        assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
         soon(download.text()).await.unwrap_err();
         http.post(&url).send().await.unwrap_err();
     }
