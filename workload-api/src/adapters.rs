@@ -20,4 +20,4 @@ pub use extract::{PeerId, PeerJwt};
 #[cfg(feature = "reqwest")]
 pub use http_client::{HttpClient, RequestBuilder};
 #[cfg(any(feature = "axum", feature = "tonic"))]
-pub use server::Server;
+pub use server::{Retiring, Server};

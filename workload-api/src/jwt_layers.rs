@@ -5,4 +5,6 @@ mod cache;
 mod require;
 
 pub use attach::{AttachJwt, AttachJwtLayer};
+#[cfg(any(feature = "axum", feature = "tonic"))]
+pub(crate) use require::is_grpc;
 pub use require::{RequireJwt, RequireJwtLayer};

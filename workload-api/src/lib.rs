@@ -56,7 +56,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! [`Server`](adapters::Server) also supports graceful shutdown, and axum's `ConnectInfo<SocketAddr>`. This client calls it:
+//! [`Server`](adapters::Server) also has an idle timeout, graceful shutdown with a deadline, and axum's `ConnectInfo<SocketAddr>`.
+//! This client calls it:
 //!
 //! ```no_run
 //! # use mintmark_workload_api::{AllowedPeers, X509Source};
@@ -95,8 +96,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Wrap `Routes` in Tower layers for timeouts and concurrency limits. The server does not enforce the `grpc-timeout` header, but stops
-//! a call when its client cancels it. `Routes::into_axum_router` lets HTTP and gRPC share a port.
+//! Wrap `Routes` in Tower layers for timeouts and concurrency limits. Like tonic's server, this one turns their errors into statuses,
+//! enforces the caller's deadline, and does not limit concurrent streams. `Routes::into_axum_router` lets HTTP and gRPC share a port.
 //!
 //! # Other protocols
 //!
@@ -128,6 +129,7 @@
 //!
 //! When a connection retires, running requests continue, and new ones use a new connection. A request fails if it is still running
 //! when the connection closes, so **clients must be able to reopen long-lived streams**. The channel reports this as `Unavailable`.
+//! A handler can end its stream in time by waiting for the request extension [`Retiring`](adapters::Retiring).
 //!
 //! `mintmark authority rotate` revokes the old root as early as five seconds after the last renewal. Requests of up to two seconds finish,
 //! even if the peer uses another library. They get only half a second if such a peer is in another trust domain, or renews over ten minutes

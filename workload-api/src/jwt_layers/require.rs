@@ -125,9 +125,13 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     (scheme.eq_ignore_ascii_case("bearer") && values.next().is_none()).then(|| token.trim_start())
 }
 
-fn rejection<B: Default>(status: Status, request: &HeaderMap) -> Response<B> {
+pub(crate) fn is_grpc(request: &HeaderMap) -> bool {
     let content_type = request.get(CONTENT_TYPE);
-    if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+fn rejection<B: Default>(status: Status, request: &HeaderMap) -> Response<B> {
+    if is_grpc(request) {
         return status.into_http();
     }
     let mut response = Response::default();

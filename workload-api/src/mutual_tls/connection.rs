@@ -111,8 +111,12 @@ impl Connection {
     /// Completes when a [supervised](crate::MutualTls::supervised) connection should finish its work and be replaced.
     /// It never completes for other connections.
     pub fn retiring(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.retiring_token().cancelled_owned()
+    }
+
+    pub(crate) fn retiring_token(&self) -> CancellationToken {
         let token = self.lease.as_ref().map(|lease| lease.retiring.clone());
-        token.unwrap_or_default().cancelled_owned()
+        token.unwrap_or_default()
     }
 
     /// Completes when a [supervised](crate::MutualTls::supervised) connection stops allowing I/O, or is dropped. It
@@ -139,6 +143,11 @@ impl Connection {
     /// If the socket is no longer connected.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.stream.get_ref().0.peer_addr()
+    }
+
+    #[cfg(any(feature = "axum", feature = "tonic"))]
+    pub(crate) fn addresses(&self) -> tonic::transport::server::TcpConnectInfo {
+        self.stream.get_ref().0.connect_info()
     }
 
     /// Returns the peer's SPIFFE ID.
