@@ -21,6 +21,10 @@ use tonic::service::Routes;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+mod frameworks;
+mod late_renewal;
+mod timeouts;
+
 const HOUR: Duration = Duration::from_secs(3600);
 
 struct Workload {
@@ -414,5 +418,21 @@ async fn a_brief_denial_closes_no_connection_and_fails_no_new_one() {
         side.source.with_hint(&side.path[1..]).await.unwrap();
         skip(Duration::from_secs(10)).await;
         assert_eq!(port().await, before);
+    }
+}
+
+#[tokio::test]
+async fn a_channel_accepts_an_ipv6_literal_and_applies_a_path_prefix_once() {
+    let (_, server, client) = setup().await;
+    let origin = server
+        .serve(Router::new().nest_service("/a/b", app()))
+        .await;
+    let url = origin.replace("127.0.0.1", "[::ffff:127.0.0.1]") + "/a/b";
+    let channel = client.tls.channel(&format!("{url}/")).unwrap();
+    for mut grpc in [
+        HealthClient::new(channel.clone()),
+        HealthClient::with_origin(channel, url.parse().unwrap()),
+    ] {
+        grpc.check(HealthCheckRequest::default()).await.unwrap();
     }
 }
