@@ -6,6 +6,7 @@
 )]
 
 mod client;
+mod image;
 pub mod label_selector;
 pub mod object;
 pub mod pod;

@@ -3,6 +3,7 @@
 
 use mintmark_identity::selector::Selector;
 
+use crate::image::ImageReference;
 use crate::object::OwnerReference;
 use crate::pod::{Container, ContainerStatus, Pod};
 
@@ -34,9 +35,18 @@ impl HasImage for ContainerStatus {
     }
 }
 
+impl ContainerStatus {
+    fn reports_image(&self, image: &str) -> bool {
+        let wanted = ImageReference::parse(image);
+        self.image_references()
+            .into_iter()
+            .any(|reported| !reported.is_empty() && ImageReference::parse(reported) == wanted)
+    }
+}
+
 impl Pod {
     /// Returns the selectors of a process in this container, or only the pod-level ones for `None`. Images come from
-    /// the status, plus the tags in the spec.
+    /// the status, in both its spelling and the spec's.
     pub fn selectors(&self, container: Option<&ContainerStatus>) -> SelectorValues {
         let (regular, init) = (
             &self.status.container_statuses,
@@ -49,14 +59,14 @@ impl Pod {
             .chain(regular.iter().map(|one| ("pod-image", one)))
             .chain(init.iter().map(|one| ("pod-init-image", one)));
         found.extend(
-            statuses.filter_map(|(name, one)| Some((name, self.spec_tag(one)?.to_owned()))),
+            statuses.filter_map(|(name, one)| Some((name, self.spec_spelling(one)?.to_owned()))),
         );
         found
     }
 
-    /// Returns a container's image as the spec names it, if the runtime reports another tag of that repository. The spec
-    /// can change while the old image still runs, so it is no evidence for a digest or another repository.
-    fn spec_tag(&self, status: &ContainerStatus) -> Option<&str> {
+    /// Returns a container's image as the spec names it, if the runtime reports the same image in another spelling. The
+    /// spec alone is no evidence, because it can change while the old image still runs.
+    fn spec_spelling(&self, status: &ContainerStatus) -> Option<&str> {
         let mut containers = self
             .spec
             .containers
@@ -66,16 +76,31 @@ impl Pod {
             .find(|one| one.name == status.name)?
             .image
             .as_str();
-        let is_same_repository = status
-            .image_references()
-            .into_iter()
-            .any(|reported| !reported.is_empty() && repository(reported) == repository(image));
-        (is_same_repository && image != status.image && !image.contains('@')).then_some(image)
+        (status.reports_image(image) && !status.image_references().contains(&image))
+            .then_some(image)
     }
 
-    /// Returns the pod-level selectors of a pod whose containers may not have started. Images come from the spec.
+    /// Returns the pod-level selectors of a pod whose containers may not have started. Images come from the spec, except
+    /// that a container that has started from another image contributes none.
     pub fn spec_selectors(&self) -> SelectorValues {
-        self.selectors_with(&self.spec.containers, &self.spec.init_containers, None)
+        let regular = self.without_replaced_images(&self.spec.containers);
+        let init = self.without_replaced_images(&self.spec.init_containers);
+        self.selectors_with(&regular, &init, None)
+    }
+
+    fn without_replaced_images(&self, containers: &[Container]) -> Vec<Container> {
+        let mut checked = containers.to_vec();
+        for Container { name, image, .. } in &mut checked {
+            let runs_other_image = self.status.containers().any(|status| {
+                status.name == *name
+                    && !status.container_id.is_empty()
+                    && !status.reports_image(image)
+            });
+            if runs_other_image {
+                image.clear();
+            }
+        }
+        checked
     }
 
     fn selectors_with<C: HasImage>(
@@ -117,20 +142,6 @@ impl Pod {
     }
 }
 
-/// Strips the tag, the digest and Docker Hub's implicit prefixes from an image reference.
-fn repository(image: &str) -> &str {
-    let name = image.split_once('@').map_or(image, |(name, _)| name);
-    let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    let name = tagged.map_or(name, |(name, _)| name);
-    // Without the prefix, a first component with a dot would name another registry.
-    let on_hub = name.strip_prefix("docker.io/").filter(|path| {
-        path.split_once('/')
-            .is_none_or(|(owner, _)| !owner.contains('.'))
-    });
-    let name = on_hub.unwrap_or(name);
-    name.strip_prefix("library/").unwrap_or(name)
-}
-
 /// Builds selectors, skipping empty and invalid values, since they cannot appear in any entry.
 pub fn to_selectors(kind: &str, values: SelectorValues) -> impl Iterator<Item = Selector> {
     values
@@ -149,23 +160,68 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_image_in_the_spec_matches_only_as_a_tag_of_the_running_repository() {
-        for (spec, running, matches) in [
-            ("example.org/web:1.4", "example.org/web:1.4-rc2", true),
-            ("nginx", "docker.io/library/nginx:latest", true),
-            ("example.org:5000/web", "example.org:5000/other", false),
-            ("example.org/web:1", "docker.io/example.org/web:1", false),
-            ("example.org/web@sha256:00", "example.org/web:1", false),
+    fn the_spec_of_a_started_container_matches_only_as_a_spelling_of_the_running_image() {
+        // Each row has the spellings of one image.
+        let images: [&[&str]; 11] = [
+            &[
+                "web",
+                "web:latest",
+                "library/web",
+                "docker.io/web",
+                "docker.io/library/web:latest",
+            ],
+            &["web:1", "index.docker.io/library/web:1"],
+            &[
+                "web@sha256:00",
+                "web:1@sha256:00",
+                "docker.io/library/web@sha256:00",
+            ],
+            &["web@sha256:11", "web:1@sha256:11"],
+            &["example.org/web:1"],
+            &["example.org/web:2"],
+            &["example.org/library/web:1"],
+            &["docker.io/example.org/web:1"],
+            &["registry:5000/web", "registry:5000/web:latest"],
+            &["localhost/web"],
+            &["docker.io/localhost/web"],
+        ];
+        for spellings in images {
+            for running in spellings {
+                for spec in images.concat() {
+                    assert_spec_matches(spec, running, spellings.contains(&spec));
+                }
+            }
+        }
+    }
+
+    fn assert_spec_matches(spec: &str, running: &str, expected: bool) {
+        let field = if running.contains('@') {
+            "imageID"
+        } else {
+            "image"
+        };
+        for (containers, statuses, selector) in [
+            ("containers", "containerStatuses", "pod-image"),
+            ("initContainers", "initContainerStatuses", "pod-init-image"),
         ] {
-            let pod = json!({
-                "spec": {"containers": [{"name": "web", "image": spec}]},
-                "status": {"containerStatuses": [{"name": "web", "image": running}]},
-            });
-            let pod: Pod = serde_json::from_value(pod).unwrap();
-            let found = pod.selectors(pod.status.containers().next());
-            for name in ["container-image", "pod-image"] {
-                assert!(found.contains(&(name, running.to_owned())));
-                assert_eq!(found.contains(&(name, spec.to_owned())), matches, "{spec}");
+            let pod: Pod = serde_json::from_value(json!({
+                "spec": {containers: [{"name": "web", "image": spec}]},
+                "status": {statuses: [{"name": "web", field: running, "containerID": "containerd://a"}]},
+            }))
+            .unwrap();
+            let by_agent = pod.selectors(pod.status.containers().next());
+            let by_server = pod.spec_selectors();
+            assert!(by_agent.contains(&(selector, running.to_owned())));
+            for (found, name) in [
+                (&by_agent, "container-image"),
+                (&by_agent, selector),
+                (&by_server, selector),
+            ] {
+                let matches = found.contains(&(name, spec.to_owned()));
+                assert_eq!(
+                    matches, expected,
+                    "{name}: {spec} in the spec, {running} runs"
+                );
             }
         }
     }
