@@ -26,6 +26,14 @@ mod pin_file;
 pub mod pin_store;
 mod saved_statement;
 
+const STATEMENT_FILE: &str = "last-statement.pb";
+/// This module's files in the data directory.
+pub(crate) const PINNING_FILES: [&str; 3] = [
+    STATEMENT_FILE,
+    pin_file::RECORD_FILE,
+    pin_file::CURRENT_KEY_FILE,
+];
+
 /// How long a server that denies the agent has to prove that it is up to date. This is also the maximum delay before a
 /// denial takes effect.
 const FRESHNESS_PROOF_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,7 +64,7 @@ impl PinnedTrustDomainKey {
             pin_from_config,
             host.clock.now(),
         );
-        let kept = SavedTrustStatement::open(host.clone(), data_dir.join("last-statement.pb"));
+        let kept = SavedTrustStatement::open(host.clone(), data_dir.join(STATEMENT_FILE));
         Self {
             server_clock: ServerClock::new(Arc::clone(&host.clock)),
             host,

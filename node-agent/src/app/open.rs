@@ -1,6 +1,6 @@
 //! Opens the agent's on-disk state: the directory lock, identity, trust bundle, pin and sealed cache.
 //!
-//! A directory that belongs to another agent is never modified.
+//! A directory that belongs to another agent is never modified, unless its state [is disposable](is_disposable).
 
 use std::{io, path::Path, sync::Arc};
 
@@ -14,18 +14,20 @@ use sha2::{Digest, Sha256};
 use super::StartError;
 use crate::{
     agent_svid::store::{IdentityStore, IdentityStoreError, StoredIdentity},
-    attestation::{NodeAttestor, join_token::JoinTokenAttestor},
+    attestation::{NodeAttestor, join_token::JoinTokenAttestor, registry::AttestationMethod},
     cache::{
         cache_file::{CacheFile, CacheFileWriter, load_or_create_cache_key},
         state::AgentState,
     },
     code,
     config::{AttestationEvidence, CacheKeyLocation, Config},
-    connection::address_book::AddressBook,
-    pinning::PinnedTrustDomainKey,
+    connection::address_book::{ADDRESSES_FILE, AddressBook},
+    pinning::{PINNING_FILES, PinnedTrustDomainKey},
     storage_health::{CACHE_FILE, StorageHealth},
     trust::ServerTrust,
 };
+
+const BUNDLE_FILE: &str = "bundle.json";
 
 /// Resources opened before any task starts.
 pub(super) struct StartupResources {
@@ -55,6 +57,11 @@ pub(super) fn open_files(
     store.preload();
     let own = match store.load() {
         Ok(own) => own,
+        Err(error @ IdentityStoreError::TrustDomainMismatch { .. }) if is_disposable(config) => {
+            tracing::warn!(%error, "discarding the other trust domain's state, and attesting again");
+            discard_state(host, &config.data_dir, &store)?;
+            None
+        }
         Err(error @ IdentityStoreError::TrustDomainMismatch { .. }) => {
             return Err(StartError::TrustDomainMismatch(error));
         }
@@ -75,7 +82,7 @@ pub(super) fn open_files(
     let trust = ServerTrust::open(
         Arc::clone(&host.disk),
         domain,
-        config.data_dir.join("bundle.json"),
+        config.data_dir.join(BUNDLE_FILE),
         config.trust_bundle_path.as_deref(),
         pinning.pins.clone(),
         now,
@@ -98,6 +105,33 @@ pub(super) fn open_files(
         storage,
         state,
     })
+}
+
+/// Returns true if a mistyped trust domain would destroy nothing of value. A Kubernetes node outlives the installation,
+/// and can always attest again. Other evidence may be accepted only once, and only the state records that a configured
+/// pin has been revoked.
+fn is_disposable(config: &Config) -> bool {
+    config.trust_domain_key.is_none()
+        && matches!(
+            config.evidence,
+            AttestationEvidence::Method(AttestationMethod::K8sPsat(_))
+        )
+}
+
+/// Deletes the identity last, so that the next start completes an interrupted attempt.
+fn discard_state(host: &Host, data_dir: &Path, store: &IdentityStore) -> Result<(), StartError> {
+    for name in [CACHE_FILE, BUNDLE_FILE, ADDRESSES_FILE]
+        .into_iter()
+        .chain(PINNING_FILES)
+    {
+        let path = data_dir.join(name);
+        if let Err(source) = host.disk.remove_file(&path)
+            && source.kind() != io::ErrorKind::NotFound
+        {
+            return Err(StartError::Disk { path, source });
+        }
+    }
+    store.delete(None).map_err(StartError::Identity)
 }
 
 fn lock(

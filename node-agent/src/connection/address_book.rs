@@ -20,6 +20,8 @@ use tokio::sync::watch;
 use super::machine::ServerAddress;
 use crate::code;
 
+pub(crate) const ADDRESSES_FILE: &str = "servers.json";
+
 /// How many addresses of a DNS answer are used.
 const RESOLVED_MAX: usize = 8;
 
@@ -75,7 +77,7 @@ impl AddressBook {
     /// An unreadable file is ignored, and replaced after the next update.
     #[must_use]
     pub fn open(host: &Host, data_dir: &Path, configured: Vec<Address>) -> Self {
-        let file = data_dir.join("servers.json");
+        let file = data_dir.join(ADDRESSES_FILE);
         let loaded = host.disk.read(&file);
         let loaded = loaded.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let saved: SavedAddresses = loaded.unwrap_or_else(|error: io::Error| {

@@ -17,8 +17,8 @@ use tokio::sync::Mutex;
 
 use crate::code;
 
-const RECORD_FILE: &str = "trust-domain-keys.json";
-const CURRENT_KEY_FILE: &str = "trust-domain-key.json";
+pub(super) const RECORD_FILE: &str = "trust-domain-keys.json";
+pub(super) const CURRENT_KEY_FILE: &str = "trust-domain-key.json";
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct PinRecord {

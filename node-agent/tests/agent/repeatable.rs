@@ -2,10 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mintmark_identity::{clock::Clock, entry::EntryId};
+use mintmark_identity::{clock::Clock, entry::EntryId, trust_domain::TrustDomain};
 use mintmark_proto::mintmark::agent::v1 as pb;
 use node_agent::{
-    RunError, RunningAgent,
+    Agent, RunError, RunningAgent,
     attestation::{k8s_psat::PsatSettings, registry::AttestationMethod},
     config::AttestationEvidence,
 };
@@ -179,5 +179,43 @@ async fn a_refusal_is_temporary_and_a_ban_lasts_until_lifted() {
     }
     agent.stop().await;
     bed.world.with(|inner| inner.banned = false);
+    serves(&bed.start().await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_trust_domain_inherits_nothing_and_a_mistyped_one_can_be_corrected() {
+    let mut bed = pod().await;
+    let first = bed.start().await;
+    serves(&first).await;
+    key_is_learned(&bed).await;
+    first.stop().await;
+    bed.stop_server().await;
+    let old_files: Vec<_> = [&bed.config.data_dir, &bed.config.keys_dir]
+        .into_iter()
+        .flat_map(|directory| std::fs::read_dir(directory).unwrap())
+        .map(|file| file.unwrap().path())
+        .map(|path| (std::fs::read(&path).unwrap(), path))
+        .collect();
+
+    let mut config = bed.config.clone();
+    config.trust_domain = TrustDomain::parse("other.org").unwrap();
+    let mut pinned = config.clone();
+    pinned.trust_domain_key = Some([1; 32]);
+    let refusal = Agent::start(bed.host(), pinned).await.unwrap_err();
+    assert!(refusal.to_string().starts_with("MM-2026"), "{refusal}");
+
+    let other = Agent::start(bed.host(), config).await.unwrap();
+    assert_eq!(other.agent_id(), None);
+    for (content, path) in old_files {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        let is_neutral = ["lock", "bundle.origin"].contains(&name) || name.starts_with("cache-");
+        assert!(
+            is_neutral || std::fs::read(&path).ok() != Some(content),
+            "{name} remains"
+        );
+    }
+    other.stop().await;
+
+    bed.restart_server().await;
     serves(&bed.start().await).await;
 }
