@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Once},
     time::Duration,
 };
 
@@ -52,6 +52,7 @@ pub struct PodSockets {
     options: CsiOptions,
     accepted: mpsc::Sender<AcceptedConnection>,
     open: Arc<Mutex<BTreeMap<PodVolume, OpenSocket>>>,
+    label_warning: Arc<Once>,
     tasks: Tasks,
     drain: DrainWatch,
 }
@@ -112,6 +113,7 @@ impl PodSockets {
             options: options.clone(),
             accepted,
             open: Arc::default(),
+            label_warning: Arc::new(Once::new()),
             tasks: tasks.clone(),
             drain: drain.clone(),
         };
@@ -133,9 +135,19 @@ impl PodSockets {
         let made = move || {
             refuse_foreign_mount(&folder)?;
             disk.create_dir_all(&folder, MODE_VOLUME)?;
-            disk.label_for_containers(&folder)
+            io::Result::Ok(disk.label_for_containers(&folder))
         };
-        self.host.disk.run(made).await??;
+        let labelled = self.host.disk.run(made).await??;
+        // Some SELinux policies forbid relabelling or lack the type, and let pods use the directory as it is.
+        if let Err(error) = labelled {
+            self.label_warning.call_once(|| {
+                tracing::warn!(
+                    %error,
+                    "cannot give pod volumes the SELinux type container_file_t, so they keep the kubelet's label; \
+                     this matters only if pods are denied access to their socket"
+                );
+            });
+        }
         self.listen(volume).await
     }
 
