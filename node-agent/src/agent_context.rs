@@ -33,6 +33,8 @@ pub struct AgentContext {
     pub servers: ServerClient,
     /// Whether an update stream is open.
     pub connected: watch::Sender<bool>,
+    /// Whether the kubelet has accepted the CSI driver.
+    pub csi_registered: watch::Sender<bool>,
     pub background_slot: BackgroundSlot,
     pub metrics: Arc<Metrics>,
     pub started_at: Timestamp,

@@ -36,6 +36,7 @@ use crate::{
 };
 
 mod assemble;
+mod kubernetes;
 mod open;
 mod process;
 
@@ -192,6 +193,9 @@ impl Agent {
         listeners.serve(&core, &config, &tasks, &watch, &readiness)?;
         core.storage.start(&tasks);
         let (lock, failure) = core.start_jobs(opened, pending_jobs, &config, &tasks, &readiness);
+        if config.workload.k8s.is_some() {
+            kubernetes::start_pod_tasks(&core, &config, &readiness, &tasks);
+        }
         starting.complete();
         Ok(RunningAgent {
             context: core,

@@ -25,6 +25,7 @@ use mintmark_proto::kubelet::{
     },
 };
 use mintmark_runtime::error_text::describe_with_causes;
+use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status, service::Routes};
 
 use self::{pod_sockets::PodSockets, pod_volume::PodVolume};
@@ -70,6 +71,7 @@ impl CsiOptions {
 pub struct CsiDriver {
     pub options: CsiOptions,
     pub sockets: PodSockets,
+    pub registered: watch::Sender<bool>,
 }
 
 impl CsiDriver {
@@ -200,6 +202,7 @@ impl Registration for CsiDriver {
             error,
         } = request.into_inner();
         let driver = &self.options.driver;
+        self.registered.send_replace(plugin_registered);
         if plugin_registered {
             tracing::info!(driver, "registered the CSI driver with the kubelet");
         } else {

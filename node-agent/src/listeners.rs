@@ -229,7 +229,11 @@ fn serve_csi(
     let host = &context.local_api.host;
     let (sockets, listener) = PodSockets::new(host, &options, shared, tasks, drain);
     tasks.spawn("sockets of pods", sockets.clone().restore());
-    let driver = CsiDriver { options, sockets };
+    let driver = CsiDriver {
+        options,
+        sockets,
+        registered: context.csi_registered.clone(),
+    };
     let server = GrpcServer::new(driver.routes(), Arc::clone(&host.entropy));
     spawn_grpc("csi driver", server, kubelet, tasks, drain);
     Box::new(listener)

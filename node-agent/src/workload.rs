@@ -314,6 +314,24 @@ impl WorkloadAttestors {
         .collect()
     }
 
+    /// See [`WorkloadAttestor::wait_for_pod_list`].
+    pub(crate) async fn wait_for_pod_list(&self) {
+        for attestor in self.attestors.iter() {
+            attestor.wait_for_pod_list(&self.recent_problem).await;
+        }
+    }
+
+    /// See [`WorkloadAttestor::follow_pod_list`].
+    pub(crate) async fn follow_pod_list(&self) {
+        join_all(self.attestors.iter().map(|one| one.follow_pod_list())).await;
+    }
+
+    pub(crate) fn is_csi_driver_in_use(&self, driver: &str) -> bool {
+        self.attestors
+            .iter()
+            .any(|one| one.is_csi_driver_in_use(driver))
+    }
+
     /// Checks the services that the attestors depend on.
     pub async fn dependencies(&self) -> Vec<AttestorDependency> {
         let sources = join_all(self.attestors.iter().map(|one| one.check_dependency())).await;

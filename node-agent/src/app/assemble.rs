@@ -113,6 +113,7 @@ impl AgentContext {
             server_refusal: CurrentServerRefusal::default(),
             servers,
             connected: watch::Sender::new(false),
+            csi_registered: watch::Sender::new(false),
             background_slot,
             metrics,
             started_at: host.clock.now(),
@@ -315,7 +316,7 @@ impl AgentContext {
     }
 }
 
-fn spawn_until_stopped(
+pub(super) fn spawn_until_stopped(
     tasks: &Tasks,
     name: &'static str,
     task: impl Future<Output = ()> + Send + 'static,

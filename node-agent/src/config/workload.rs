@@ -192,6 +192,7 @@ mod tests {
     fn the_kubelet_is_where_the_file_says_or_else_the_node() {
         let address = |section, node| kubelet(section, node).address.to_string();
         assert_eq!(address("k8s: {}", Some("10.0.0.7")), "10.0.0.7:10250");
+        assert_eq!(address("k8s: {}", Some("fd00::7")), "[fd00::7]:10250");
         assert_eq!(address("k8s: {node_name: a}", Some("b")), "a:10250");
         assert_eq!(address("k8s: {node_name: ''}", Some("b")), "b:10250");
         assert_eq!(

@@ -14,6 +14,7 @@ use super::{
     lookups::{Lookup, Lookups},
     path_lookup::Inode,
     procfs::ProcessIds,
+    recent_problem::RecentProblem,
 };
 
 /// How long a process keeps the selectors of an account or container that is no longer listed. Without a limit, a
@@ -373,6 +374,20 @@ pub trait WorkloadAttestor: Send + Sync + fmt::Debug {
     async fn attest_provisionally(&self, pid: u32) -> AttestedProcess {
         let _ = pid;
         AttestedProcess::pending(self.kind())
+    }
+
+    /// Waits for the first list of the node's pods, if this attestor handles pods, and records each failure.
+    async fn wait_for_pod_list(&self, reported: &RecentProblem) {
+        let _ = reported;
+    }
+
+    /// Keeps that list current until the future is dropped.
+    async fn follow_pod_list(&self) {}
+
+    /// Returns true if a pod in that list has a volume of this driver.
+    fn is_csi_driver_in_use(&self, driver: &str) -> bool {
+        let _ = driver;
+        false
     }
 
     /// Returns the UID of a process's pod without separators. It must not wait for any dependency.

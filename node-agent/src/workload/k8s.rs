@@ -27,10 +27,13 @@ use super::{
     },
     control_groups::{ControlGroups, PodContainer},
     procfs::ProcessInfo,
+    recent_problem::RecentProblem,
 };
 
 mod kubelet;
+mod mount_watch;
 mod pods;
+mod prefetch;
 
 pub use mintmark_k8s::selectors::SELECTOR_KIND;
 
@@ -235,6 +238,20 @@ impl WorkloadAttestor for K8sAttestor {
             }
         }
         Ok(attested)
+    }
+
+    async fn wait_for_pod_list(&self, reported: &RecentProblem) {
+        prefetch::fetch_first_list(&self.kubelet, reported).await;
+    }
+
+    async fn follow_pod_list(&self) {
+        prefetch::follow_changes(&self.kubelet, mount_watch::mount_changes()).await;
+    }
+
+    fn is_csi_driver_in_use(&self, driver: &str) -> bool {
+        self.kubelet
+            .last_known_pods()
+            .is_some_and(|pods| pods.csi_drivers.contains(driver))
     }
 
     async fn pod_of(&self, pid: u32) -> Option<String> {

@@ -102,6 +102,10 @@ impl KubeletClient {
         first
     }
 
+    pub fn last_known_pods(&self) -> Option<Arc<Pods>> {
+        self.last.lock().pods.clone()
+    }
+
     /// Returns a recent pod list.
     pub async fn pods(&self) -> PodListOutcome {
         self.pods_no_older_than(POD_LIST_CACHE_TTL).await
@@ -216,7 +220,7 @@ fn problem(name: &str, error: &KubernetesError) -> DependencyProblem {
     let advice = match error {
         error if is_untrusted(error) => {
             "set workload.k8s.kubelet_ca to the CA of its certificate, or set workload.k8s.verify_kubelet = \
-             false if the certificate is self-signed"
+             false if the certificate is self-signed (Helm: kubeletCaConfigMap or verifyKubelet)"
         }
         KubernetesError::Status { status, .. } if *status == StatusCode::FORBIDDEN => {
             "allow the agent's service account to `get` `nodes/pods`, or `nodes/proxy` before Kubernetes 1.33"

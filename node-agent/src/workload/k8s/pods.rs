@@ -23,6 +23,8 @@ pub struct Pods {
     listed: Vec<Arc<Pod>>,
     /// The sequence number of the request that returned the list.
     pub request: u64,
+    /// The drivers of the listed pods' inline volumes.
+    pub csi_drivers: BTreeSet<String>,
     removed: Vec<RemovedPod>,
 }
 
@@ -85,6 +87,12 @@ pub enum ContainerLookupError {
 
 impl Pods {
     pub fn new(mut list: PodList, request: u64, previous: Option<&Self>) -> Self {
+        let csi_drivers = list
+            .items
+            .iter()
+            .flat_map(|pod| &pod.spec.volumes)
+            .filter_map(|volume| Some(volume.csi.as_ref()?.driver.clone()))
+            .collect();
         // The list stays in memory, so drop the fields that attestation does not read.
         for Pod { spec, status, .. } in &mut list.items {
             for container in spec.containers.iter_mut().chain(&mut spec.init_containers) {
@@ -119,6 +127,7 @@ impl Pods {
         Self {
             listed: list.items.into_iter().map(Arc::new).collect(),
             request,
+            csi_drivers,
             removed,
         }
     }

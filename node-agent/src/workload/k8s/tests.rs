@@ -7,7 +7,7 @@ use std::sync::{
 };
 
 use axum::{Json, Router, http::HeaderMap, routing::get};
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all};
 use http::{StatusCode, header::AUTHORIZATION};
 use mintmark_identity::workload_selectors::K8S_SELECTOR_NAMES;
 use mintmark_k8s::testing::FakeKubernetesApi;
@@ -16,6 +16,8 @@ use mintmark_runtime::{
     tls::web::CertificateChecks,
 };
 use serde_json::{Value, json};
+use tokio::{sync::watch, time::sleep};
+use tokio_stream::wrappers::WatchStream;
 
 use super::*;
 use crate::{
@@ -231,7 +233,7 @@ async fn many_who_ask_at_the_same_time_cost_one_request() {
     assert!(all.iter().all(|one| !one.selectors.is_empty()));
     assert!(!node.attest(PID).await.selectors.is_empty());
     assert_eq!(node.requests(), 1);
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     node.attest(PID).await;
     assert_eq!(node.requests(), 2, "labels can change");
 }
@@ -241,7 +243,7 @@ async fn a_young_container_is_waited_for() {
     let node = Node::new(&[]).await;
     let begun = Instant::now();
     let starting = async {
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        sleep(Duration::from_secs(3)).await;
         node.list(&[pod(UID)]);
     };
     let (attested, ()) = tokio::join!(node.attest(PID), starting);
@@ -282,7 +284,7 @@ async fn a_container_that_is_not_clearly_of_one_pod_gives_nothing() {
 async fn a_process_that_moves_meanwhile_has_the_selectors_of_neither_place() {
     let node = Node::new(&[]).await;
     let moving = async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
         node.put(PID, UID, "b");
         node.list(&[pod(UID)]);
     };
@@ -296,7 +298,7 @@ async fn a_kubelet_that_refuses_is_named_at_once_and_takes_no_identity_away() {
     let before = node.attest(PID).await;
     let refused = json!({"message": "no right"});
     node.answer(StatusCode::FORBIDDEN, refused);
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     let begun = Instant::now();
     let after = node.attest(PID).await;
     assert_eq!(after.selectors, before.selectors);
@@ -322,7 +324,7 @@ async fn a_kubelet_that_starts_again_is_waited_for() {
     let node = Node::new(&[]).await;
     node.answer(StatusCode::SERVICE_UNAVAILABLE, Value::Null);
     let starting = async {
-        tokio::time::sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_secs(5)).await;
         node.list(&[pod(UID)]);
     };
     let (attested, ()) = tokio::join!(node.attest(PID), starting);
@@ -389,11 +391,11 @@ async fn bra_06_22_23_a_pod_is_one_of_this_node_that_has_the_uid_and_the_name_th
         assert_eq!(refused, Err(PodNotAttested::NotFound), "{key:?} {uid:?}");
     }
     // Its successor starts while it ends.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     node.list(&[pod(UID), pod(other)]);
     let by_name = attest(reference(Some("web-1"), None)).await;
     assert_eq!(by_name, Err(PodNotAttested::Ambiguous));
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     let mut ended = pod(UID);
     ended["status"]["phase"] = "Succeeded".into();
     node.list(&[ended, pod(other)]);
@@ -409,7 +411,7 @@ async fn those_who_watch_pods_cost_few_requests() {
         let max_cache_age = Duration::from_secs(4);
         let attested = node.attestor.attest_pod(&watched, max_cache_age).await;
         assert!(attested.unwrap().is_ok());
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
     }
     assert!(node.requests() <= 3, "{}", node.requests());
 }
@@ -471,7 +473,7 @@ async fn every_selector_of_a_container_without_a_status_is_correct_or_unchecked(
         pod["status"]["containerStatuses"] = json!([container("web", "a")]);
         pod["status"]["initContainerStatuses"] = json!([container("init", "b")]);
         node.list(&[pod]);
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
         let late = node.attest(PID).await;
         assert!(late.unchecked.is_empty() && early.selectors.is_subset(&late.selectors));
         let is_unchecked = |text: &str| early.unchecked.iter().any(|gap| gap.covers(text));
@@ -525,7 +527,7 @@ async fn selectors_outlast_an_outage_and_the_pods_removal_until_its_grace_period
     for pod in [starting_pod(), terminating] {
         let node = Node::new(&[pod]).await;
         let is_served_after = async |seconds| {
-            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            sleep(Duration::from_secs(seconds)).await;
             has_pod_selectors(&node.attest(PID).await)
         };
         assert!(is_served_after(0).await);
@@ -554,4 +556,79 @@ async fn connections_of_one_user_are_charged_to_their_pods() {
         attestors.assign_pod_quota(&mut peer).await;
         assert_eq!(peer.quota_key(), expected);
     }
+}
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Runs a scenario, which reports mount changes, on a node that has been idle for an hour.
+async fn with_prefetch(scenario: impl AsyncFnOnce(&Node, &watch::Sender<()>)) {
+    let node = Node::new(&[]).await;
+    let (mounts, receiver) = watch::channel(());
+    let changes = WatchStream::new(receiver).boxed();
+    let running = async {
+        sleep(HOUR).await;
+        scenario(&node, &mounts).await;
+    };
+    tokio::select! {
+        () = prefetch::follow_changes(&node.attestor.kubelet, changes) => panic!("the prefetch ended"),
+        () = running => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_container_that_first_calls_during_an_outage_has_its_selectors() {
+    // A hook or an earlier outage delays the container's status by this many seconds.
+    for (meanwhile, delay) in [
+        (StatusCode::OK, 0),
+        (StatusCode::OK, 7),
+        (StatusCode::OK, 100),
+        (StatusCode::OK, 600),
+        (StatusCode::SERVICE_UNAVAILABLE, 1_000),
+    ] {
+        with_prefetch(async |node, mounts| {
+            node.answer(meanwhile, json!({"items": [starting_pod()]}));
+            mounts.send_replace(());
+            sleep(Duration::from_secs(delay)).await;
+            node.list(&[pod(UID)]);
+            sleep(Duration::from_secs(delay + 6)).await;
+            node.answer(StatusCode::UNAUTHORIZED, Value::Null);
+            sleep(Duration::from_secs(200)).await;
+            let attested = node.attest(PID).await;
+            assert!(
+                has_pod_selectors(&attested) && attested.unchecked.is_empty(),
+                "{delay} s: {attested:?}"
+            );
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_node_costs_no_requests_and_a_busy_one_few() {
+    with_prefetch(async |node, mounts| {
+        let before = node.requests();
+        sleep(24 * HOUR).await;
+        assert_eq!(node.requests(), before);
+        for _ in 0..600 {
+            mounts.send_replace(());
+            sleep(Duration::from_millis(100)).await;
+        }
+        let in_a_minute = node.requests() - before;
+        assert!((10..=12).contains(&in_a_minute), "{in_a_minute}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kubelet_that_has_never_responded_is_reported_without_any_caller() {
+    let node = Node::new(&[]).await;
+    node.answer(StatusCode::FORBIDDEN, Value::Null);
+    let reported = RecentProblem::default();
+    let repairing = async {
+        sleep(Duration::from_secs(60)).await;
+        assert!(reported.description().unwrap().contains("nodes/pods"));
+        node.list(&[]);
+    };
+    tokio::join!(node.attestor.wait_for_pod_list(&reported), repairing);
+    assert_eq!(reported.description(), None);
 }
