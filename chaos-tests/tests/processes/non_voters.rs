@@ -47,7 +47,10 @@ fn a_frozen_non_voter_is_reported_at_once_and_holds_up_a_rotation_until_it_is_re
     let quorum = findings.iter().find(|one| one["id"] == "quorum").unwrap();
     assert_eq!(quorum["severity"], "warning", "{quorum}");
 
-    voter.runs("mintmark authority rotate --kind x509");
+    let started = voter.runs("mintmark authority rotate --kind x509 2>&1");
+    for phrase in ["long requests", "authority rotate --keep-old"] {
+        assert!(started.contains(phrase), "{started}");
+    }
     let rotation = || voter.runs("mintmark authority rotate --status");
     let blocked = wait::wait_until("the rotation names the server", WAIT_MAX, || {
         Some(rotation()).filter(|shown| shown.contains("no response from edge"))

@@ -65,8 +65,12 @@ soon as all agents trust it, and signs until you import another one.
 Example:
   mintmark authority import mintmark.pem")]
     Import(offline::ImportArgs),
-    /// Rotate the authorities and reissue the SVIDs they signed, without downtime.
+    /// Rotate the authorities and reissue the SVIDs they signed, then revoke the old authorities.
     #[command(after_help = "\
+Revoking the old X.509 authority cuts streams and long requests of workloads that enforce revocation on
+open connections, as the Rust library does. Use --keep-old for a routine rotation. Omit it after a ban, or
+if a key may have leaked.
+
 The cluster prepares new authorities, activates them once every agent trusts them, and taints the old
 ones, so that agents renew the SVIDs they signed. It revokes the old X.509 authority once no agent has an
 SVID that it signed. That takes about a minute with 5,000 connected agents. The old JWT authority
@@ -81,6 +85,7 @@ The rotation runs on the servers, so you can interrupt the command at any time. 
 progress. Minted SVIDs are not reissued.
 
 Examples:
+  mintmark authority rotate --keep-old --wait
   mintmark authority rotate --wait
   mintmark authority rotate --kind x509 --deadline 30s
   mintmark authority rotate --status

@@ -33,7 +33,7 @@ pub struct RotateArgs {
     #[arg(long, value_enum, default_value_t = AuthorityKindsArg::All)]
     kind: AuthorityKindsArg,
     /// Keep the old authorities in the bundle until everything they signed has expired, instead of tainting and
-    /// revoking them.
+    /// revoking them. Recommended for routine rotations, because it cuts no requests.
     #[arg(long)]
     keep_old: bool,
     /// Skip agents and servers that delay a step for this long. Also applies to a running rotation. The default is 2m.
@@ -136,6 +136,12 @@ async fn start(
                  `mintmark authority rotate --abort`, and repeat this command",
             );
         }
+    }
+    if args.includes_x509() && !args.keep_old {
+        print_note(
+            "this rotation revokes the old X.509 authority, which cuts streams and long requests of workloads that enforce\n\
+             revocation, as the Rust library does. For routine rotations, use `mintmark authority rotate --keep-old`",
+        );
     }
     if deadline_seconds != 0 && replacement.deadline_seconds == 0 {
         print_note("warning: this server runs an older release, and ignored --deadline");
