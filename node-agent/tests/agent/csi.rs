@@ -1,8 +1,15 @@
 //! Volumes of pods. The test is the kubelet, and the process in a pod.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
+use axum::{Json, Router, routing::get};
+use mintmark_k8s::{KubernetesEndpoint, testing::FakeKubernetesApi};
 use mintmark_proto::{
     kubelet::{
         csi::{
@@ -13,6 +20,10 @@ use mintmark_proto::{
     },
     spiffe::workload::{X509svidRequest, spiffe_workload_api_client::SpiffeWorkloadApiClient},
 };
+use mintmark_runtime::{
+    disk::{Disk, DiskLock, StoreBackend},
+    tls::web::CertificateChecks,
+};
 use node_agent::{
     Agent, RunningAgent,
     csi::{CsiOptions, DEFAULT_DRIVER, pod_volume::PodVolume},
@@ -22,11 +33,13 @@ use node_agent::{
         unix::UnixOptions,
     },
 };
+use serde_json::json;
 use tonic::{Code, Status, transport::Channel};
 
 use crate::{
     attestation::attestor,
     harness::{Bed, entry, header, ids, next, unix_channel, within},
+    health::probe,
 };
 
 const OWN_POD: &str = "2c48913c-b29f-11e7-9350-020968147796";
@@ -80,6 +93,41 @@ impl Kubelet {
         let mut agent = agent.unwrap();
         within(agent.wait_until_ready()).await.unwrap();
         agent
+    }
+
+    /// Lists one pod with a volume of this driver, and configures the agent to query that list.
+    async fn serve_pod_list(&mut self, driver: &str) -> FakeKubernetesApi {
+        let pods = json!({"items": [{"spec": {"volumes": [{"csi": {"driver": driver}}]}}]});
+        let routes =
+            Router::new().route("/pods", get(move || std::future::ready(Json(pods.clone()))));
+        let directory = self.bed.dir.path();
+        let api = FakeKubernetesApi::start(
+            &self.bed.host(),
+            "127.0.0.1:0",
+            directory.to_str().unwrap(),
+            routes,
+        )
+        .await;
+        api.write("token", "secret");
+        self.bed.config.probes_address = Some("127.0.0.1:0".parse().unwrap());
+        self.bed.config.workload.k8s = Some(KubernetesEndpoint {
+            address: api.address.clone(),
+            ca_file: Some(directory.join("ca.crt")),
+            checks: CertificateChecks::All,
+            token_file: Some(directory.join("token")),
+        });
+        api
+    }
+
+    async fn report_registration(&self, plugin_registered: bool) {
+        let status = RegistrationStatus {
+            plugin_registered,
+            error: String::new(),
+        };
+        let mut registration = RegistrationClient::new(self.channel());
+        within(registration.notify_registration_status(status))
+            .await
+            .unwrap();
     }
 
     fn channel(&self) -> Channel {
@@ -144,13 +192,7 @@ async fn a_pod_gets_its_identity_by_each_usual_name_of_its_socket_also_after_a_r
     let info = info.unwrap().into_inner();
     assert_eq!((&*info.r#type, &*info.name), ("CSIPlugin", DEFAULT_DRIVER));
     assert_eq!(Path::new(&info.endpoint), kubelet.options.socket_path());
-    let status = RegistrationStatus {
-        plugin_registered: true,
-        error: String::new(),
-    };
-    within(registration.notify_registration_status(status))
-        .await
-        .unwrap();
+    kubelet.report_registration(true).await;
     let mut node = NodeClient::new(kubelet.channel());
     let info = within(node.node_get_info(NodeGetInfoRequest {})).await;
     assert_eq!(info.unwrap().into_inner().node_id, "10.0.0.1");
@@ -227,4 +269,100 @@ async fn a_volume_that_a_pod_could_change_or_that_is_not_its_own_is_refused() {
     assert!(!volume.exists());
     let refused = kubelet.unpublish(Path::new("/etc")).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
+}
+
+async fn assert_unready(agent: &RunningAgent, cause: &str) {
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let response = probe(agent, "/ready").await;
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.contains(cause),
+        "{response}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_agent_is_ready_once_it_could_serve_a_new_pod_and_stays_ready() {
+    let mut kubelet = Kubelet::new().await;
+    kubelet.start_agent().await.stop().await;
+    let api = kubelet.serve_pod_list(DEFAULT_DRIVER).await;
+    let ca_file = kubelet.bed.dir.path().join("ca.crt");
+    let ca = std::fs::read_to_string(&ca_file).unwrap();
+    std::fs::remove_file(ca_file).unwrap();
+    kubelet.bed.stop_server().await;
+
+    let mut agent = kubelet.bed.launch().await;
+    assert_unready(&agent, "first connection").await;
+    kubelet.bed.restart_server().await;
+    assert_unready(&agent, "first pod list").await;
+    api.write("ca.crt", &ca);
+    kubelet.report_registration(false).await;
+    assert_unready(&agent, "csi registration").await;
+    kubelet.report_registration(true).await;
+    within(agent.wait_until_ready()).await.unwrap();
+
+    drop(api);
+    kubelet.bed.stop_server().await;
+    tokio::time::sleep(Duration::from_secs(40)).await;
+    assert!(probe(&agent, "/ready").await.starts_with("HTTP/1.1 200"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_driver_that_no_pod_uses_does_not_delay_readiness() {
+    let mut kubelet = Kubelet::new().await;
+    let _api = kubelet.serve_pod_list("disks.example.org").await;
+    let agent = kubelet.bed.start().await;
+    assert!(probe(&agent, "/ready").await.starts_with("HTTP/1.1 200"));
+}
+
+/// A disk whose SELinux policy refuses labels with this error.
+#[derive(Debug)]
+struct NoRelabelling(Arc<dyn Disk>, io::ErrorKind);
+
+macro_rules! delegate {
+    ($($name:ident($($argument:ident: $type:ty),*) -> $output:ty;)*) => {$(
+        fn $name(&self, path: &Path, $($argument: $type),*) -> io::Result<$output> {
+            self.0.$name(path, $($argument),*)
+        }
+    )*};
+}
+
+#[async_trait]
+impl Disk for NoRelabelling {
+    fn label_for_containers(&self, _folder: &Path) -> io::Result<()> {
+        Err(self.1.into())
+    }
+
+    async fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        self.0.run_blocking(work).await;
+    }
+
+    delegate! {
+        append(content: &[u8]) -> ();
+        create_dir_all(mode: u32) -> ();
+        exists() -> bool;
+        list() -> Vec<String>;
+        lock_exclusive() -> Box<dyn DiskLock>;
+        open_read() -> Box<dyn io::Read + Send>;
+        open_store() -> Box<dyn StoreBackend>;
+        permission_bits() -> u32;
+        read() -> Vec<u8>;
+        remove_file() -> ();
+        replace_with_link(target: &Path) -> ();
+        write_atomic(content: &[u8], mode: u32) -> ();
+    }
+}
+
+#[tokio::test]
+async fn a_volume_gets_its_socket_even_if_its_selinux_label_is_forbidden_or_unknown() {
+    for refusal in [io::ErrorKind::PermissionDenied, io::ErrorKind::InvalidInput] {
+        let kubelet = Kubelet::new().await;
+        let mut host = kubelet.bed.host();
+        host.disk = Arc::new(NoRelabelling(host.disk, refusal));
+        let _agent = Agent::start(host, kubelet.bed.config.clone())
+            .await
+            .unwrap();
+        let volume = kubelet.prepare(OWN_POD);
+        kubelet.publish(request(OWN_POD, &volume)).await.unwrap();
+        assert!(volume.join("api.sock").exists());
+    }
 }
