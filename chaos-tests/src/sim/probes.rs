@@ -10,6 +10,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{Output, OutputFormat};
 use mintmark_client::connect::ConnectArgs;
 use mintmark_doctor::check_cluster;
+use mintmark_doctor::checks::agents::NO_AGENTS;
 use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_identity::tls::unverified_client::unverified_client_config;
 use mintmark_proto::istio::auth::IstioCertificateRequest;
@@ -174,7 +175,7 @@ async fn run_doctor(world: &SharedWorld, name: &str, host: &Host, admin: Channel
         let mut findings = check_cluster(admin.clone(), None, &context).await;
         findings.retain(|one| {
             // One offline node is named, but is no warning, because it may have been retired.
-            let threshold = if one.id == "agents" {
+            let threshold = if one.id == "agents" && one.what != NO_AGENTS {
                 Severity::Info
             } else {
                 Severity::Warning

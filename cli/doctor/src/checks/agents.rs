@@ -30,6 +30,8 @@ use tonic::transport::Channel;
 
 use crate::finding::{Finding, Severity};
 
+pub const NO_AGENTS: &str = "no Mintmark agent has attested, or all of them are banned";
+
 const PAGE_SIZE: i32 = 500;
 /// Time allowed for an agent to reconnect after a restart or a failover.
 const RECONNECT_GRACE: Duration = Duration::from_secs(30);
@@ -289,7 +291,7 @@ fn finding(status: &Status, missing: &[AgentSight], path: &Path) -> Finding {
     }
     if severity == Severity::Ok {
         let what = match (all, status.departed_agents) {
-            (0, 0) => "there are no agents, or all of them are banned".to_owned(),
+            (0, 0) => return no_agents(),
             (_, 0) => format!("all agents are connected ({all})"),
             (_, departed) => {
                 format!("all agents are connected ({all}), not counting {departed} that departed")
@@ -331,6 +333,16 @@ fn finding(status: &Status, missing: &[AgentSight], path: &Path) -> Finding {
             "their workloads keep their SVIDs until they expire, and new workloads get none",
         )
         .fix(format!("start them: {start}. {otherwise}"))
+}
+
+/// Not a warning, because a cluster may serve only SPIRE agents, Istio or Pod Certificates.
+fn no_agents() -> Finding {
+    Finding::new("agents", Severity::Info, NO_AGENTS)
+        .with_reason("the Workload API needs an agent on each node")
+        .fix(
+            "add a node with `mintmark token create`. On Kubernetes, check the events and logs of the agents' \
+             DaemonSet: Pod Security may be rejecting its pods",
+        )
 }
 
 /// Without a quorum, running agents cannot be distinguished from stopped agents, so the finding must not recommend
@@ -379,7 +391,7 @@ mod tests {
     #[test]
     fn turnover_is_quiet_but_the_loss_of_many_nodes_is_not() {
         for (status, severity) in [
-            (status(0, 0, 0), Severity::Ok),
+            (status(0, 0, 0), Severity::Info),
             (status(3_100, 3_000, 100), Severity::Ok),
             (status(2, 0, 1), Severity::Info),
             (status(3_111, 3_000, 100), Severity::Info),

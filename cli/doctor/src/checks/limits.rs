@@ -44,7 +44,7 @@ pub fn qualify_agents_finding(status: &Status, agents: Finding) -> Finding {
                 .any(|one| [CONNECTION_LIMIT, CONNECTION_OVERLOAD].contains(&one.id.as_str()))
     };
     match status.members.iter().find(is_refusing) {
-        Some(member) if agents.severity == Severity::Ok => {
+        Some(member) if agents.severity == Severity::Ok || status.streaming_agents == 0 => {
             let what = format!(
                 "agents may be unable to connect: {} is refusing connections",
                 member.name
