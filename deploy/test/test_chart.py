@@ -332,7 +332,7 @@ class Chart(unittest.TestCase):
             http = port()
             text = outside(configurations(*BASE, *KEK)["m-server-0.toml"])
             text = re.sub(r"advertise_(api|peer) = .*", lambda kind: f'{kind[1]} = "127.0.0.1:{port()}"', text)
-            text = text.replace("0.0.0.0:8080", f"127.0.0.1:{http}").replace("/var/lib/mintmark", str(site.folder))
+            text = text.replace("[::]:8080", f"127.0.0.1:{http}").replace("/var/lib/mintmark", str(site.folder))
             (site.folder / "server.toml").write_text(text)
             (site.folder / "kek").write_text("5f" * 32)
             more = {"env": {**os.environ, "CREDENTIALS_DIRECTORY": str(site.folder)}}
@@ -348,7 +348,7 @@ class Chart(unittest.TestCase):
                 """On loopback and in a folder of its own, but otherwise as it is."""
                 text = re.sub(r'advertise_(api|peer) = .*', lambda kind: f'{kind[1]} = "127.0.0.1:{ports[kind[1] + str(server)]}"', text)
                 text = re.sub(r'join.address = .*', f'join.address = "127.0.0.1:{ports["api0"]}"', text)
-                text = text.replace("0.0.0.0:8080", f"127.0.0.1:{ports[f'808{server}']}")
+                text = text.replace("[::]:8080", f"127.0.0.1:{ports[f'808{server}']}")
                 text = text.replace("/var/lib/mintmark", f"{site.folder}/{server}").replace("/run/secrets/mintmark", f"{site.folder}/join")
                 (site.folder / f"{server}.toml").write_text(text)
                 site.start(f"server-{server}", MINTMARK, "server", "run", "--config", site.folder / f"{server}.toml")

@@ -79,7 +79,7 @@ kek.credential = "kek"
 {{- end }}
 listen.advertise_api = "{{ $name }}.{{ $service }}:8081"
 listen.advertise_peer = "{{ $name }}.{{ $service }}:8082"
-listen.http = "0.0.0.0:8080"
+listen.http = "[::]:8080"
 bundle.config_map.name = "{{ include "mintmark.bundle" $release }}"
 {{- if $release.Values.agents }}
 attestation.k8s_psat.clusters.{{ include "mintmark.kubernetesName" $release }}.service_accounts = ["{{ $release.Release.Namespace }}:{{ include "mintmark.agent" $release }}"]
@@ -104,7 +104,7 @@ keys_dir = "/var/lib/mintmark-agent/keys"
 socket_path = "/run/mintmark/agent/public/api.sock"
 admin_socket_path = "/run/mintmark/agent/admin.sock"
 cache_key_dir = "/run/mintmark/agent/cache-key"
-probes_address = "0.0.0.0:8080"
+probes_address = "[::]:8080"
 trust_bundle_path = "/run/mintmark/bundle/bundle.pem"
 attestation.k8s_psat.cluster = "{{ include "mintmark.kubernetesName" . }}"
 workload.k8s.node_name_env = "NODE_ADDRESS"
