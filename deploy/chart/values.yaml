@@ -123,9 +123,9 @@ agentEnv: []
 serverVolumes: []
 serverVolumeMounts: []
 
-# Additional pod `spec` fields: affinity, nodeSelector, tolerations, priorityClassName and imagePullSecrets. The priority classes
-# default to system-cluster-critical for servers and system-node-critical for agents, and "" disables them. The test pod inherits
-# the agents' fields. See docs/helm.md.
+# Additional pod `spec` fields: affinity, nodeSelector, tolerations, topologySpreadConstraints, priorityClassName and
+# imagePullSecrets. The priority classes default to system-cluster-critical for servers and system-node-critical for agents, and
+# "" disables them. The test pod inherits the agents' fields. See docs/helm.md.
 serverPodSpec: {}
 agentPodSpec: {}
 

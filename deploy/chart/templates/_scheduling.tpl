@@ -16,6 +16,7 @@ Scheduling fields, pull secrets and metadata of the chart's pods. The defaults a
 {{- toYaml $spec }}
 {{- end }}
 
+{{- /* The scheduler spreads the servers over nodes and zones, but only if they have no spread constraint of their own. */ -}}
 {{- define "mintmark.serverPodSpec" -}}
 {{ include "mintmark.podSpec" (list . .Values.serverPodSpec "system-cluster-critical") }}
 {{- end }}

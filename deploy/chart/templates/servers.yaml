@@ -117,13 +117,6 @@ spec:
         # Otherwise, each start would make the key files group-accessible, and the server would reject them.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "mintmark.labels" . | nindent 14 }}
-              app.kubernetes.io/component: server
       containers:
         - name: server
           image: {{ .Values.image | quote }}
