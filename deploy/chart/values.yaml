@@ -9,6 +9,15 @@ clusterName: kubernetes
 # Container image, including registry and tag. Released charts set this to the release's image.
 image: ""
 
+# Object names start with the release's name. `nameOverride` is appended to it, and `fullnameOverride` replaces it.
+# `namespaceOverride` is an existing namespace to use instead of the release's. Choose all three before you install.
+nameOverride: ""
+fullnameOverride: ""
+namespaceOverride: ""
+
+# Additional labels for all objects and pods.
+commonLabels: {}
+
 # Addresses (HOST:PORT) of servers outside this cluster. If set, the chart installs no servers: only agents, and the permissions
 # that the servers need here. `mintmark kubernetes create` prints the values. See docs/guides/kubernetes-clusters.md.
 externalServers: []

@@ -204,7 +204,7 @@ class Chart(unittest.TestCase):
             # `lookup` needs a cluster, which kubernetes/cases/upgrade.sh has.
             chart = shutil.copytree(CHART, site.folder / "chart")
             file = chart / "templates/_pods.tpl"
-            file.write_text(re.sub(r'lookup "apps/v1" "StatefulSet" [^)]*\)', f'fromYaml "{existing}"', file.read_text()))
+            file.write_text(re.sub(r'lookup "apps/v1" "StatefulSet"( \([^)]*\))+', f'fromYaml "{existing}"', file.read_text()))
             self.assertIn("{storage: 10Gi}", helm("template", "m", chart, *BASE, "--is-upgrade", "--set", "podIdentities=false"))
 
     def test_an_upgrade_adds_the_default_identity_only_if_that_is_confirmed(self):

@@ -1,17 +1,3 @@
-{{- /* External servers expect fixed names, regardless of the release name. */ -}}
-{{- define "mintmark.prefix" -}}{{ if .Values.externalServers }}mintmark{{ else }}{{ .Release.Name }}{{ end }}{{- end }}
-{{- define "mintmark.server" -}}{{ include "mintmark.prefix" . }}-server{{- end }}
-{{- define "mintmark.agent" -}}{{ include "mintmark.prefix" . }}-agent{{- end }}
-{{- define "mintmark.bundle" -}}{{ include "mintmark.prefix" . }}-bundle{{- end }}
-
-{{- /* Name of cluster-scoped objects. */ -}}
-{{- define "mintmark.clusterName" -}}{{ .Release.Namespace }}-{{ .Release.Name }}{{- end }}
-
-{{- define "mintmark.labels" -}}
-app.kubernetes.io/name: mintmark
-app.kubernetes.io/instance: {{ .Release.Name }}
-{{- end }}
-
 {{- /* Binds a role to a service account. Arguments: the release, Role or ClusterRole, role name, account name. */ -}}
 {{- define "mintmark.binding" -}}
 {{- $release := index . 0 -}}
@@ -20,14 +6,14 @@ kind: {{ index . 1 }}Binding
 metadata:
   name: {{ index . 2 }}
   {{- if eq (index . 1) "Role" }}
-  namespace: {{ quote $release.Release.Namespace }}
+  namespace: {{ include "mintmark.namespace" $release | quote }}
   {{- end }}
   labels: {{- include "mintmark.labels" $release | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ index . 1 }}, name: {{ index . 2 }}}
 {{- if and $release.Values.externalServersUser (eq (index . 3) (include "mintmark.server" $release)) }}
 subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: {{ quote $release.Values.externalServersUser }}}]
 {{- else }}
-subjects: [{kind: ServiceAccount, name: {{ index . 3 }}, namespace: {{ $release.Release.Namespace }}}]
+subjects: [{kind: ServiceAccount, name: {{ index . 3 }}, namespace: {{ include "mintmark.namespace" $release | quote }}}]
 {{- end }}
 {{- end }}
 
@@ -69,7 +55,7 @@ cannot know, and Helm 4.1 and 4.2 omit the CRDs that they have just installed fr
 {{- define "mintmark.serverConfig" -}}
 {{- $release := index . 0 }}
 {{- $i := index . 1 }}
-{{- $service := printf "%s.%s.svc" (include "mintmark.server" $release) $release.Release.Namespace }}
+{{- $service := printf "%s.%s.svc" (include "mintmark.server" $release) (include "mintmark.namespace" $release) }}
 {{- $name := printf "%s-%d" (include "mintmark.server" $release) $i -}}
 trust_domain = "{{ $release.Values.trustDomain }}"
 name = "{{ $name }}"
@@ -82,7 +68,7 @@ listen.advertise_peer = "{{ $name }}.{{ $service }}:8082"
 listen.http = "[::]:8080"
 bundle.config_map.name = "{{ include "mintmark.bundle" $release }}"
 {{- if $release.Values.agents }}
-attestation.k8s_psat.clusters.{{ include "mintmark.kubernetesName" $release }}.service_accounts = ["{{ $release.Release.Namespace }}:{{ include "mintmark.agent" $release }}"]
+attestation.k8s_psat.clusters.{{ include "mintmark.kubernetesName" $release }}.service_accounts = ["{{ include "mintmark.namespace" $release }}:{{ include "mintmark.agent" $release }}"]
 {{- end }}
 {{- if and $i $release.Values.trustDomainKey }}
 join.address = "{{ include "mintmark.server" $release }}-0.{{ $service }}:8081"
@@ -98,7 +84,7 @@ join.pin = "{{ $release.Values.trustDomainKey }}"
 
 {{- define "mintmark.agentConfig" -}}
 trust_domain = "{{ .Values.trustDomain }}"
-server_addresses = {{ .Values.externalServers | default (list (printf "%s.%s.svc:8081" .Release.Name .Release.Namespace)) | toJson }}
+server_addresses = {{ .Values.externalServers | default (list (printf "%s:8081" (include "mintmark.serviceHost" .))) | toJson }}
 data_dir = "/var/lib/mintmark-agent/data"
 keys_dir = "/var/lib/mintmark-agent/keys"
 socket_path = "/run/mintmark/agent/public/api.sock"

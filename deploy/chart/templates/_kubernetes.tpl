@@ -1,4 +1,4 @@
-{{- define "mintmark.cluster" -}}{{ .Release.Name }}-cluster{{- end }}
+{{- define "mintmark.cluster" -}}{{ include "mintmark.fullname" . }}-cluster{{- end }}
 
 {{- define "mintmark.kubernetesName" -}}{{ .Values.clusterName | default "kubernetes" }}{{- end }}
 
@@ -18,12 +18,12 @@
 {{- define "mintmark.serverKubernetes" -}}
 kubernetes.cluster = "{{ include "mintmark.kubernetesName" . }}"
 kubernetes.servers.stateful_set = "{{ include "mintmark.server" . }}"
-kubernetes.servers.address = "{{ .Release.Name }}.{{ .Release.Namespace }}.svc:8081"
+kubernetes.servers.address = "{{ include "mintmark.serviceHost" . }}:8081"
 kubernetes.servers.config_map = "{{ include "mintmark.cluster" . }}"
 kubernetes.servers.token_file = "/run/secrets/mintmark-pod/token"
 {{- if eq (toString .Values.istio) "ambient" }}
-istio.dns_names = {{ prepend (.Values.servers.istioDnsNames | default list) (printf "%s.%s.svc" .Release.Name .Release.Namespace) | toJson }}
-istio.clusters.{{ include "mintmark.kubernetesName" . }}.node_accounts = ["{{ .Release.Namespace }}:ztunnel"]
+istio.dns_names = {{ prepend (.Values.servers.istioDnsNames | default list) (include "mintmark.serviceHost" .) | toJson }}
+istio.clusters.{{ include "mintmark.kubernetesName" . }}.node_accounts = ["{{ include "mintmark.namespace" . }}:ztunnel"]
 {{- end }}
 {{- if .Values.servers.allowExec }}
 kubernetes.allow_exec = true

@@ -1,16 +1,13 @@
 {{- /* Labels for objects that an operator, such as the Prometheus operator, selects. */ -}}
 {{- define "mintmark.monitoringLabels" -}}
-{{ include "mintmark.labels" . }}
-{{- with .Values.monitoringLabels }}
-{{ toYaml . }}
-{{- end }}
+{{ mergeOverwrite (include "mintmark.labels" . | fromYaml) (.Values.monitoringLabels | default dict) | toYaml }}
 {{- end }}
 
 {{- /* The size of a server's volume. A StatefulSet's volume template is immutable, so an existing one takes precedence over the default. */ -}}
 {{- define "mintmark.storage" -}}
 {{- $size := .Values.servers.storage }}
 {{- if not $size }}
-{{- range ((lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mintmark.server" .)).spec).volumeClaimTemplates }}
+{{- range ((lookup "apps/v1" "StatefulSet" (include "mintmark.namespace" .) (include "mintmark.server" .)).spec).volumeClaimTemplates }}
 {{- if eq .metadata.name "data" }}{{ $size = .spec.resources.requests.storage }}{{ end }}
 {{- end }}
 {{- end }}
@@ -34,7 +31,7 @@ upstream.disk.key = "/run/credentials/upstream/tls.key"
 upstream.cert_manager.issuer = "{{ .issuer }}"
 upstream.cert_manager.issuer_kind = "{{ .issuerKind | default "Issuer" }}"
 upstream.cert_manager.issuer_group = "{{ .issuerGroup | default "cert-manager.io" }}"
-upstream.cert_manager.namespace = "{{ $.Release.Namespace }}"
+upstream.cert_manager.namespace = "{{ include "mintmark.namespace" $ }}"
 upstream.cert_manager.roots = "/run/credentials/upstream/ca.crt"
 {{- end }}{{ end }}
 {{- with .Values.backupRecipients }}

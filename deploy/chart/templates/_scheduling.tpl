@@ -8,8 +8,13 @@ Scheduling fields, pull secrets and metadata of the chart's pods. The defaults a
 {{- $values := (index . 0).Values }}
 {{- $spec := index . 1 | default dict | deepCopy }}
 {{- $_ := set $spec "nodeSelector" (merge ($spec.nodeSelector | default dict) (dict "kubernetes.io/os" "linux")) }}
+{{- /* Parent charts list either names or references. */}}
+{{- $global := list }}
+{{- if kindIs "slice" ($values.global).imagePullSecrets }}
+{{- range $values.global.imagePullSecrets }}{{ $global = append $global (ternary (dict "name" .) . (kindIs "string" .)) }}{{ end }}
+{{- end }}
 {{- /* All pods run the same image. */}}
-{{- $_ = set $spec "imagePullSecrets" (coalesce $spec.imagePullSecrets ($values.agentPodSpec).imagePullSecrets ($values.serverPodSpec).imagePullSecrets) }}
+{{- $_ = set $spec "imagePullSecrets" (coalesce $spec.imagePullSecrets ($values.agentPodSpec).imagePullSecrets ($values.serverPodSpec).imagePullSecrets $global) }}
 {{- /* An empty name disables the default. */}}
 {{- $_ = set $spec "priorityClassName" (dig "priorityClassName" (index . 2) $spec) }}
 {{- range $field, $value := $spec }}{{ if not $value }}{{ $_ = unset $spec $field }}{{ end }}{{ end }}
@@ -47,7 +52,7 @@ agent itself. Their defaults would let it preempt workloads, and be scheduled on
 {{- if or $release.Values.istio (eq $component "check") }}
 {{- $labels = dict "sidecar.istio.io/inject" "false" "istio.io/dataplane-mode" "none" }}
 {{- end }}
-{{- $labels = mergeOverwrite $labels ($release.Values.podLabels | default dict) }}
+{{- $labels = mergeOverwrite $labels ($release.Values.commonLabels | default dict) ($release.Values.podLabels | default dict) }}
 {{- if eq $component "server" }}{{ $labels = mergeOverwrite $labels ($release.Values.servers.podLabels | default dict) }}{{ end }}
-{{- mergeOverwrite $labels (dict "app.kubernetes.io/name" "mintmark" "app.kubernetes.io/instance" $release.Release.Name "app.kubernetes.io/component" $component) | toYaml }}
+{{- mergeOverwrite $labels (include "mintmark.selector" . | fromYaml) | toYaml }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- $namespace := include "mintmark.namespace" . }}
 {{- $server := include "mintmark.server" . }}
 {{- $agent := include "mintmark.agent" . -}}
 # The servers publish the trust bundle here, for bootstrapping agents and for clients that verify SVIDs.
@@ -5,7 +6,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "mintmark.bundle" . }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ $namespace | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 {{- if not .Values.externalServersUser }}
 ---
@@ -13,7 +14,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $server }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ $namespace | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
   {{- with .Values.servers.serviceAccountAnnotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -24,7 +25,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $server }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ $namespace | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 rules:
   - apiGroups: [""]
@@ -44,7 +45,7 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ .Release.Namespace }}-{{ $server }}
+  name: {{ $namespace }}-{{ $server }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 rules:
   - apiGroups: [authentication.k8s.io]
@@ -54,19 +55,19 @@ rules:
     resources: [nodes]
     verbs: [get]
 ---
-{{ include "mintmark.binding" (list . "ClusterRole" (printf "%s-%s" .Release.Namespace $server) $server) }}
+{{ include "mintmark.binding" (list . "ClusterRole" (printf "%s-%s" $namespace $server) $server) }}
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $agent }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ $namespace | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ .Release.Namespace }}-{{ $agent }}
+  name: {{ $namespace }}-{{ $agent }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 rules:
   # The kubelet's list of pods.
@@ -74,5 +75,5 @@ rules:
     resources: [{{ include "mintmark.kubelet" . }}]
     verbs: [get]
 ---
-{{ include "mintmark.binding" (list . "ClusterRole" (printf "%s-%s" .Release.Namespace $agent) $agent) }}
+{{ include "mintmark.binding" (list . "ClusterRole" (printf "%s-%s" $namespace $agent) $agent) }}
 {{- end }}

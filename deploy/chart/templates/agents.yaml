@@ -3,7 +3,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: {{ include "mintmark.agent" . }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   {{- with .Values.agentMaxUnavailable }}
@@ -11,8 +11,7 @@ spec:
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: {{ toJson . }}}}
   {{- end }}
   selector:
-    matchLabels: {{- include "mintmark.labels" . | nindent 6 }}
-      app.kubernetes.io/component: agent
+    matchLabels: {{- include "mintmark.selector" (list . "agent") | nindent 6 }}
   template:
     metadata:
       labels: {{- include "mintmark.podLabels" (list . "agent") | nindent 8 }}

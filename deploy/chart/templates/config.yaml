@@ -3,7 +3,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "mintmark.server" . }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 data:
 {{- range $i := until (int .Values.servers.count) }}
@@ -17,7 +17,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "mintmark.agent" . }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 data:
   agent.toml: |

@@ -1,6 +1,6 @@
 {{- if .Values.externalServers }}
-{{- $own := printf "%s-server" .Release.Name }}
-{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $own }}
+{{- $own := printf "%s-server" (include "mintmark.fullname" .) }}
+{{- if lookup "apps/v1" "StatefulSet" (include "mintmark.namespace" .) $own }}
 {{- fail (printf "externalServers: this would delete the servers of this release (StatefulSet %s). To discard them, run `helm uninstall` first" $own) }}
 {{- end }}
 {{- if not .Values.externalServersUser }}
@@ -10,7 +10,7 @@ kind: Secret
 type: kubernetes.io/service-account-token
 metadata:
   name: {{ include "mintmark.server" . }}-token
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
   annotations:
     kubernetes.io/service-account.name: {{ include "mintmark.server" . }}

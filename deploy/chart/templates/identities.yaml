@@ -6,7 +6,7 @@
 {{- fail "podIdentities: the cluster has no ClusterSPIFFEID CRD, and upgrades do not install CRDs. Run `helm show crds CHART | kubectl apply -f -`, or set podIdentities=false" }}
 {{- end }}
 {{- /* The ConfigMap shows that `lookup` works: it finds nothing if Helm only renders the chart. */}}
-{{- if and .Release.IsUpgrade (not .Values.confirmPodIdentities) (lookup "v1" "ConfigMap" .Release.Namespace (include "mintmark.bundle" .)) }}
+{{- if and .Release.IsUpgrade (not .Values.confirmPodIdentities) (lookup "v1" "ConfigMap" (include "mintmark.namespace" .) (include "mintmark.bundle" .)) }}
 {{- if not (lookup "spire.spiffe.io/v1alpha1" "ClusterSPIFFEID" "" (include "mintmark.clusterName" .)) }}
 {{- fail "podIdentities: this release has no default pod identity, and the upgrade would give one to every pod that no ClusterSPIFFEID selects. Set confirmPodIdentities=true to allow that, or podIdentities=false to keep the current identities" }}
 {{- end }}
@@ -32,8 +32,8 @@ spec:
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ .Release.Name }}-check
-  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "mintmark.fullname" . }}-check
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.podLabels" (list . "check") | nindent 4 }}
   annotations:
     helm.sh/hook: {{ if not .Values.externalServers }}post-install,{{ end }}test

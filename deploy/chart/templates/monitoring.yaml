@@ -3,25 +3,24 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ $.Release.Name }}-{{ $component }}
-  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "mintmark.fullname" $ }}-{{ $component }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.monitoringLabels" $ | nindent 4 }}
 spec:
   selector:
-    matchLabels: {{- include "mintmark.labels" $ | nindent 6 }}
-      app.kubernetes.io/component: {{ $component }}
+    matchLabels: {{- include "mintmark.selector" (list $ $component) | nindent 6 }}
   podMetricsEndpoints:
     - port: http
       # The alerts aggregate by job.
       relabelings:
-        - {targetLabel: job, replacement: mintmark-{{ $.Release.Namespace }}-{{ $.Release.Name }}-{{ $component }}}
+        - {targetLabel: job, replacement: mintmark-{{ include "mintmark.namespace" $ }}-{{ include "mintmark.fullname" $ }}-{{ $component }}}
 ---
 {{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
-  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "mintmark.fullname" . | quote }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.monitoringLabels" . | nindent 4 }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
@@ -30,8 +29,8 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-dashboard
-  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "mintmark.fullname" . }}-dashboard
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
     grafana_dashboard: "1"
 data:

@@ -11,8 +11,8 @@
 apiVersion: v1
 kind: ResourceQuota
 metadata:
-  name: {{ .Release.Name }}-critical-pods
-  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "mintmark.fullname" . }}-critical-pods
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   # Effectively unlimited, because the quota also counts other critical pods in the namespace, such as ztunnel.

@@ -1,3 +1,4 @@
+{{- $namespace := include "mintmark.namespace" . }}
 {{- $server := include "mintmark.server" . }}
 {{- $signer := include "mintmark.signerName" . }}
 {{- if not .Values.externalServers }}
@@ -6,7 +7,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "mintmark.cluster" . }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ $namespace | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
   # Like the volumes, it outlives the release. Otherwise, a reinstalled first server without its volume would create a second CA.
   annotations: {helm.sh/resource-policy: keep}
@@ -15,7 +16,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $server }}-pods
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ $namespace | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 rules:
   - apiGroups: [""]
@@ -46,7 +47,7 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ .Release.Namespace }}-{{ $server }}-pods
+  name: {{ $namespace }}-{{ $server }}-pods
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 rules:
   - apiGroups: [authentication.k8s.io]
@@ -113,14 +114,14 @@ rules:
     verbs: [list, create, patch, delete]
   {{- end }}
 ---
-{{ include "mintmark.binding" (list . "ClusterRole" (printf "%s-%s-pods" .Release.Namespace $server) $server) }}
+{{ include "mintmark.binding" (list . "ClusterRole" (printf "%s-%s-pods" $namespace $server) $server) }}
 {{- if $signer }}
 ---
 # Kubernetes validates a request's pod details only if a kubelet created it, so requests from all other users are denied.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
-  name: {{ .Release.Namespace }}-{{ $server }}-pod-certificates
+  name: {{ $namespace }}-{{ $server }}-pod-certificates
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   matchConstraints:
@@ -138,9 +139,9 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
-  name: {{ .Release.Namespace }}-{{ $server }}-pod-certificates
+  name: {{ $namespace }}-{{ $server }}-pod-certificates
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
-  policyName: {{ .Release.Namespace }}-{{ $server }}-pod-certificates
+  policyName: {{ $namespace }}-{{ $server }}-pod-certificates
   validationActions: [Deny]
 {{- end }}

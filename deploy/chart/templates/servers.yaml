@@ -1,14 +1,14 @@
 {{- if not .Values.externalServers }}
+{{- include "mintmark.checkServerName" . }}
 # The Service for agents, which routes only to ready servers.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
-  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "mintmark.fullname" . | quote }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
-  selector: {{- include "mintmark.labels" . | nindent 4 }}
-    app.kubernetes.io/component: server
+  selector: {{- include "mintmark.selector" (list . "server") | nindent 4 }}
   ports:
     - {name: api, port: 8081}
 {{- with .Values.servers.loadBalancer }}{{ if .enabled }}
@@ -17,8 +17,8 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $.Release.Name }}-external
-  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "mintmark.fullname" $ }}-external
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" $ | nindent 4 }}
   {{- with .annotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -30,8 +30,7 @@ spec:
   {{- with .sourceRanges }}
   loadBalancerSourceRanges: {{ toJson . }}
   {{- end }}
-  selector: {{- include "mintmark.labels" $ | nindent 4 }}
-    app.kubernetes.io/component: server
+  selector: {{- include "mintmark.selector" (list $ "server") | nindent 4 }}
   ports:
     - {name: api, port: 8081}
 {{- end }}{{ end }}
@@ -41,13 +40,12 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "mintmark.server" . }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "mintmark.labels" . | nindent 4 }}
-    app.kubernetes.io/component: server
+  selector: {{- include "mintmark.selector" (list . "server") | nindent 4 }}
   ports:
     - {name: api, port: 8081}
     - {name: peer, port: 8082}
@@ -56,7 +54,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "mintmark.server" . }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
@@ -65,14 +63,13 @@ spec:
   unhealthyPodEvictionPolicy: AlwaysAllow
   {{- end }}
   selector:
-    matchLabels: {{- include "mintmark.labels" . | nindent 6 }}
-      app.kubernetes.io/component: server
+    matchLabels: {{- include "mintmark.selector" (list . "server") | nindent 6 }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "mintmark.server" . }}
-  namespace: {{ quote $.Release.Namespace }}
+  namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
   serviceName: {{ include "mintmark.server" . }}
@@ -80,8 +77,7 @@ spec:
   # After a full outage, no server becomes ready until a majority is running.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {{- include "mintmark.labels" . | nindent 6 }}
-      app.kubernetes.io/component: server
+    matchLabels: {{- include "mintmark.selector" (list . "server") | nindent 6 }}
   template:
     metadata:
       labels: {{- include "mintmark.podLabels" (list . "server") | nindent 8 }}
@@ -177,7 +173,7 @@ spec:
         - name: config
           configMap: {name: {{ include "mintmark.server" . }}}
         - name: join
-          secret: {secretName: {{ .Release.Name }}-join, optional: true, defaultMode: 0440}
+          secret: {secretName: {{ include "mintmark.fullname" . }}-join, optional: true, defaultMode: 0440}
         # Authenticates this pod to the other servers.
         - name: pod-token
           projected:
