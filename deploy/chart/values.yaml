@@ -96,6 +96,9 @@ agentConfig: ""
 # Agents query their node's kubelet for pods, and verify its certificate against the cluster's root CA. Set this to false if
 # kubelet certificates are self-signed, as in kind, in minikube, and by default in kubeadm clusters.
 verifyKubelet: true
+# If a separate CA signs the kubelets' certificates: the name of a ConfigMap, and its key that holds this CA in PEM format.
+kubeletCaConfigMap: ""
+kubeletCaKey: ca.crt
 
 # Provides identities for an Istio mesh: `sidecar` or `ambient`. See docs/guides/istio.md.
 istio: ""

@@ -95,6 +95,10 @@ trust_bundle_path = "/run/mintmark/bundle/bundle.pem"
 attestation.k8s_psat.cluster = "{{ include "mintmark.kubernetesName" . }}"
 workload.k8s.node_name_env = "NODE_ADDRESS"
 workload.k8s.verify_kubelet = {{ .Values.verifyKubelet }}
+{{- if .Values.kubeletCaConfigMap }}
+{{- if not .Values.verifyKubelet }}{{ fail "kubeletCaConfigMap has no effect without verification. Set verifyKubelet=true" }}{{ end }}
+workload.k8s.kubelet_ca = "/run/mintmark/kubelet-ca/ca.crt"
+{{- end }}
 {{- if .Values.csiDriver }}
 csi.driver = "{{ .Values.csiDriver }}"
 csi.kubelet_dir = "{{ .Values.kubeletDir }}"

@@ -77,6 +77,9 @@ spec:
             - {name: token, mountPath: /var/run/secrets/tokens}
             - {name: data, mountPath: /var/lib/mintmark-agent}
             - {name: run, mountPath: /run/mintmark/agent}
+            {{- if .Values.kubeletCaConfigMap }}
+            - {name: kubelet-ca, mountPath: /run/mintmark/kubelet-ca}
+            {{- end }}
             {{- if .Values.csiDriver }}
             # The agent must see volumes at the paths that the kubelet reports.
             - {name: registry, mountPath: {{ .Values.kubeletDir }}/plugins_registry}
@@ -91,6 +94,12 @@ spec:
           configMap:
             name: {{ include "mintmark.bundle" . }}
             items: [{key: bundle.pem, path: bundle.pem}]
+        {{- with .Values.kubeletCaConfigMap }}
+        - name: kubelet-ca
+          configMap:
+            name: {{ quote . }}
+            items: [{key: {{ $.Values.kubeletCaKey | default "ca.crt" | quote }}, path: ca.crt}]
+        {{- end }}
         # Proves the node's identity to the servers.
         - name: token
           projected:
