@@ -54,6 +54,8 @@ servers:
     annotations: {}
     # Client networks to allow, such as 10.0.0.0/8. If empty, all are allowed.
     sourceRanges: []
+  # An Ingress for the same purpose. Its annotations must enable the controller's TLS passthrough.
+  ingress: {enabled: false, host: "", className: "", annotations: {}}
   # Additional DNS names that ztunnel uses to reach the servers, such as the load balancer's. Applies to `istio: ambient`.
   istioDnsNames: []
   # Additional lines for each server's configuration file.
@@ -61,6 +63,38 @@ servers:
   # An image with a static /bin/busybox, such as busybox:1.36-musl. If set, ALL SERVERS STOP, and their pods provide a shell for a
   # recovery or a restore. See `mintmark help runbooks/kubernetes`.
   maintenanceImage: ""
+
+# Publishes the OpenID discovery document and the keys of JWT-SVIDs. See docs/helm.md.
+openid:
+  # The issuer, such as https://id.example.org. Setting it enables the endpoint.
+  url: ""
+  # Name of a TLS Secret for the servers. If empty, they serve plain HTTP, and the Ingress or load balancer terminates TLS.
+  tlsSecret: ""
+  loadBalancer: {enabled: false, annotations: {}, sourceRanges: []}
+  ingress: {enabled: false, className: "", annotations: {}, tlsSecret: ""}
+
+# The bundle endpoint, from which other trust domains fetch the trust bundle. It needs TLS passthrough.
+federation:
+  # The URL that partners use, such as https://bundle.example.org. Setting it enables the endpoint.
+  url: ""
+  # Name of a TLS Secret with a publicly trusted certificate (https_web). If empty, the servers present their SVID (https_spiffe).
+  tlsSecret: ""
+  loadBalancer: {enabled: false, annotations: {}, sourceRanges: []}
+  ingress: {enabled: false, className: "", annotations: {}}
+
+# Set to PreferDualStack or RequireDualStack to give all Services both IP families. If empty, they use the cluster's primary one.
+ipFamilyPolicy: ""
+
+# Restricts the traffic of servers and agents. docs/helm.md lists the rules.
+networkPolicy:
+  enabled: false
+  # NetworkPolicy peers that may reach the API, besides servers and agents. If empty, an exposed API is open to all.
+  apiFrom: []
+  # Peers that may reach the metrics. If empty, all pods may when `monitoring` is enabled.
+  metricsFrom: []
+  # Additional egress rules, such as `{ports: [{port: 8200}]}` for Vault.
+  serverEgress: []
+  agentEgress: []
 
 # Hash of the trust-domain key. Required only if new servers need approval, in which case they join with a token.
 trustDomainKey: ""

@@ -1,3 +1,8 @@
+{{- /* The daemons that this release runs, as a JSON array. */ -}}
+{{- define "mintmark.daemons" -}}
+{{ compact (list (ternary "server" "" (empty .Values.externalServers)) (ternary "agent" "" .Values.agents)) | toJson }}
+{{- end }}
+
 {{- /* Binds a role to a service account. Arguments: the release, Role or ClusterRole, role name, account name. */ -}}
 {{- define "mintmark.binding" -}}
 {{- $release := index . 0 -}}
@@ -75,6 +80,7 @@ join.address = "{{ include "mintmark.server" $release }}-0.{{ $service }}:8081"
 join.token_file = "/run/secrets/mintmark/{{ $name }}"
 join.pin = "{{ $release.Values.trustDomainKey }}"
 {{- end }}
+{{- include "mintmark.endpointsConfig" $release }}
 {{- with include "mintmark.serverVolumesConfig" $release }}{{ trim . | nindent 0 }}{{ end }}
 {{- include "mintmark.serverKubernetes" $release | nindent 0 }}
 {{- with $release.Values.servers.config }}

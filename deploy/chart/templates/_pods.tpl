@@ -64,6 +64,9 @@ audit.archive.endpoint = {{ toJson . }}
 {{- if or .Values.upstreamSecret (.Values.upstreamCertManager).issuer }}
 - {name: upstream, mountPath: /run/credentials/upstream, readOnly: true}
 {{- end }}
+{{- range $name, $endpoint := include "mintmark.endpoints" . | fromYaml }}{{ if .tlsSecret }}
+- {name: {{ $name }}-tls, mountPath: /run/credentials/{{ $name }}, readOnly: true}
+{{- end }}{{ end }}
 {{- if .Values.servers.filesSecret }}
 - {name: files, mountPath: /run/credentials/files, readOnly: true}
 {{- end }}
@@ -94,6 +97,10 @@ audit.archive.endpoint = {{ toJson . }}
 - name: upstream
   configMap: {name: {{ required "upstreamCertManager.rootsConfigMap must name a ConfigMap with the issuer's root CA in ca.crt" .Values.upstreamCertManager.rootsConfigMap }}, items: [{key: ca.crt, path: ca.crt}]}
 {{- end }}
+{{- range $name, $endpoint := include "mintmark.endpoints" . | fromYaml }}{{ with .tlsSecret }}
+- name: {{ $name }}-tls
+  secret: {secretName: {{ quote . }}, defaultMode: 0440}
+{{- end }}{{ end }}
 {{- with .Values.servers.filesSecret }}
 - name: files
   secret: {secretName: {{ . }}, defaultMode: 0440}

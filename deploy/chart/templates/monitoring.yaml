@@ -1,5 +1,5 @@
 {{- if .Values.monitoring }}
-{{- range $component := compact (list (ternary "server" "" (empty .Values.externalServers)) (ternary "agent" "" .Values.agents)) }}
+{{- range $component := include "mintmark.daemons" . | fromJsonArray }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

@@ -1,6 +1,7 @@
 {{- if not .Values.externalServers }}
 {{- include "mintmark.checkServerName" . }}
-# The Service for agents, which routes only to ready servers.
+{{- $endpoints := include "mintmark.endpoints" . | fromYaml }}
+# The Service for agents and ingress controllers, which routes only to ready servers.
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,32 +9,11 @@ metadata:
   namespace: {{ include "mintmark.namespace" $ | quote }}
   labels: {{- include "mintmark.labels" . | nindent 4 }}
 spec:
-  selector: {{- include "mintmark.selector" (list . "server") | nindent 4 }}
+  {{- include "mintmark.serviceSpec" . | nindent 2 }}
   ports:
-    - {name: api, port: 8081}
-{{- with .Values.servers.loadBalancer }}{{ if .enabled }}
----
-# For agents outside this cluster. Only the API is exposed.
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ include "mintmark.fullname" $ }}-external
-  namespace: {{ include "mintmark.namespace" $ | quote }}
-  labels: {{- include "mintmark.labels" $ | nindent 4 }}
-  {{- with .annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
-spec:
-  type: LoadBalancer
-  # Preserves client addresses, which the servers log and rate-limit.
-  externalTrafficPolicy: Local
-  {{- with .sourceRanges }}
-  loadBalancerSourceRanges: {{ toJson . }}
-  {{- end }}
-  selector: {{- include "mintmark.selector" (list $ "server") | nindent 4 }}
-  ports:
-    - {name: api, port: 8081}
-{{- end }}{{ end }}
+    {{- range $name, $endpoint := $endpoints }}
+    - {name: {{ $name }}, port: {{ .port }}}
+    {{- end }}
 ---
 # Gives each server a DNS name for peer traffic, even while it is waiting for the others.
 apiVersion: v1
@@ -45,7 +25,7 @@ metadata:
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "mintmark.selector" (list . "server") | nindent 4 }}
+  {{- include "mintmark.serviceSpec" . | nindent 2 }}
   ports:
     - {name: api, port: 8081}
     - {name: peer, port: 8082}
@@ -133,7 +113,9 @@ spec:
             {{- with .Values.serverEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - {name: http, containerPort: 8080}
-            - {name: api, containerPort: 8081}
+            {{- range $name, $endpoint := $endpoints }}
+            - {name: {{ $name }}, containerPort: {{ .port }}}
+            {{- end }}
             - {name: peer, containerPort: 8082}
           {{- if not .Values.servers.maintenanceImage }}
           # A new server waits for the first one.
