@@ -42,6 +42,19 @@ uninstall_with_volumes() {
   rm -r "$folder"/volume-*
   make_volumes 0 1 2
 }
+volume_of() { echo "$folder/$(kubectl -n mintmark get pvc "data-ca-server-$1" -o jsonpath='{.spec.volumeName}')"; }
+# Restarts the servers with these ordinals on empty volumes. A running server would recreate its socket during `rm -r`, so the
+# cordon keeps the new pods waiting.
+lose_data() {
+  local server volume
+  kubectl cordon node
+  kubectl -n mintmark delete pod "${@/#/ca-server-}"
+  for server in "$@"; do
+    volume=$(volume_of "$server")
+    rm -r "${volume:?}"/{data,keys}
+  done
+  kubectl uncordon node
+}
 . deploy/test/kubernetes/runbook.sh
 
 # This pod is there before any agent.

@@ -1,16 +1,11 @@
 # The runbooks recover from the loss of one, two and all volumes, and the first server never creates a second CA.
 pin=$(recorded_pin)
-volume_of() { echo "$folder/$(kubectl -n mintmark get pvc "data-ca-server-$1" -o jsonpath='{.spec.volumeName}')"; }
 has_refused() { kubectl -n mintmark logs ca-server-0 --previous | grep 'will not create a second CA'; }
 make_volumes 3 4 5
 
 follow 'A lost volume'
 
-for server in 0 2; do
-  volume=$(volume_of "$server")
-  rm -r "${volume:?}"/{data,keys}
-done
-kubectl -n mintmark delete pod ca-server-0 ca-server-2
+lose_data 0 2
 answers has_refused
 follow 'A lost majority'
 

@@ -6,9 +6,7 @@ for count in 1 3 2 3; do
   fetch | grep 'spiffe://example.org/web'
 done
 # A server that has lost its volume joins as a new one.
-volume=$(kubectl -n mintmark get persistentvolumeclaim data-ca-server-1 -o jsonpath='{.spec.volumeName}')
-rm -r "${folder:?}/${volume:?}"/*
-kubectl -n mintmark delete pod ca-server-1
+lose_data 1
 kubectl -n mintmark rollout status statefulset/ca-server --timeout=300s
 answers vote 3
 is_alone() { [ "$(ask cluster status | grep -c 'ca-server-1 at ')" = 1 ]; }
