@@ -2,11 +2,12 @@
 # Starts a Kubernetes cluster of one node, whose API server, kubelet and containers are real. Then it tries cases, which are the
 # files of kubernetes/cases: first `notes`, which installs the chart.
 #     unshare -n -m -p -f --kill-child --mount-proc kubernetes.sh FOLDER BINARY CGROUP [CASE…]
+# FOLDER contains the result of kubernetes/build-images.
 set -euo pipefail
 folder=$1 binary=$2 cgroup=$3
 cases=(notes "${@:4}")
 cd "$(dirname "$0")/../.."
-. deploy/test/kubernetes/images.sh
+. deploy/test/kubernetes/common.sh
 
 explain() {
   tail -n 20 "$folder"/*.log
@@ -42,6 +43,12 @@ uninstall_with_volumes() {
   rm -r "$folder"/volume-*
   make_volumes 0 1 2
 }
+# Runs a daemon outside the cluster until it logs a message. Arguments: `server` or `agent`, its directory, and the message.
+runs_until() {
+  "$binary" "$1" run --config "$2/$1.toml" >"$2/log" 2>&1 &
+  answers grep "$3" "$2/log" || { tail "$2/log"; return 1; }
+  kill "$!" 2>/dev/null || true
+}
 volume_of() { echo "$folder/$(kubectl -n mintmark get pvc "data-ca-server-$1" -o jsonpath='{.spec.volumeName}')"; }
 # Restarts the servers with these ordinals on empty volumes. A running server would recreate its socket during `rm -r`, so the
 # cordon keeps the new pods waiting.
@@ -62,6 +69,6 @@ kubectl apply -f deploy/test/kubernetes/client.yaml
 fetch() { kubectl -n default exec client -- mintmark x509 fetch; }
 
 for case in "${cases[@]}"; do
-  echo "== $case"
+  echo "== $case (${SECONDS}s)"
   . "deploy/test/kubernetes/cases/$case.sh"
 done

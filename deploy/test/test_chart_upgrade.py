@@ -7,8 +7,8 @@ from real import ROOT, Site, run
 from test_chart import BASE, CHART, STEPS
 from test_chart_pods import Object, render
 
-# Release 0.5.
-LAST_RELEASE = "bd58217"
+# Release 0.6.
+LAST_RELEASE = "6fb274f"
 UPGRADE = ["--is-upgrade", "--api-versions", "spire.spiffe.io/v1alpha1/ClusterSPIFFEID"]
 INSTALLATIONS = {**STEPS, "a mesh": [*BASE, "--set", "istio=ambient,servers.storage=10Gi,servers.storageClass=fast"]}
 # A kind that is missing here fails the test.

@@ -3,12 +3,14 @@
 import os
 import unittest
 
-from test_kubernetes import ClusterTest
+from real import require_namespaces
+from test_kubernetes import Scenario
 
 
-class Helm(ClusterTest):
+class Helm(unittest.TestCase):
     def test_every_way_to_install_gives_a_pod_its_identity_or_fails(self):
-        self.script("kubernetes/helm.sh", os.environ["HELM_TEST_TOOLS"])
+        require_namespaces()
+        Scenario("helm", [os.environ["HELM_TEST_TOOLS"]], "kubernetes/helm.sh").run()
 
 
 if __name__ == "__main__":

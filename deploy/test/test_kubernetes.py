@@ -1,49 +1,85 @@
 """The chart, installed by Helm into clusters with a real API server, kubelet and kube-proxy."""
 
+import dataclasses
 import os
+import pathlib
+import subprocess
+import time
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
-from real import DEPLOY, MINTMARK, Site, require_namespaces, run
+from real import DEPLOY, MINTMARK, ROOT, Site, require_namespaces, run
 
 OWN = ["unshare", "-n", "-m", "-p", "-f", "--kill-child", "--mount-proc"]
-# .ci/kubernetes runs the cases for Pod Certificates separately, with a later Kubernetes.
-CASES = [
-    *("csi", "strangers", "restart", "rotation", "mtls", "resources", "scale", "tokens", "other-clusters"),
-    # After this, an old root authority stays for an hour, so `mtls` could not end.
-    "istio",
+LOGS = ROOT / "target/tmp/kubernetes"
+
+
+@dataclasses.dataclass(frozen=True)
+class Scenario:
+    """A script with a cluster of its own."""
+
+    name: str
+    arguments: list[str]
+    script: str = "kubernetes.sh"
+    environment: dict[str, str] = dataclasses.field(default_factory=dict)
+
+    def run(self, images: pathlib.Path | None = None) -> None:
+        LOGS.mkdir(parents=True, exist_ok=True)
+        log = LOGS / f"{self.name}.log"
+        group = f"mintmark-test-{os.getpid()}-{self.name}"
+        start = time.monotonic()
+        with Site() as site, log.open("w") as output:
+            site.callback(remove_cgroups, group)
+            if images:
+                (site.folder / "images.tar").symlink_to(images)
+            command = [*OWN, DEPLOY / "test" / self.script, site.folder, MINTMARK, group, *self.arguments]
+            status = subprocess.call(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=os.environ | self.environment)
+        printed = log.read_text(errors="replace")
+        measurements = [line for line in printed.splitlines() if ", p99 " in line]
+        print(f"{self.name} {'FAILED' if status else 'passed'} in {time.monotonic() - start:.0f} s: {log}", *measurements, sep="\n", flush=True)
+        if status:
+            raise AssertionError(printed)
+
+
+def remove_cgroups(prefix: str) -> None:
+    """Removes the groups that outlive a scenario's processes, without walking those of running scenarios."""
+    root = pathlib.Path("/sys/fs/cgroup")
+    for group in {path.resolve() for pattern in (f"{prefix}*", f"*/{prefix}*") for path in root.glob(pattern)}:
+        run("find", group, "-depth", "-type", "d", "-delete")
+
+
+# The longest come first, because only a few run at once.
+SCENARIOS = [
     # In this order, `recovery` also shows that an upgraded installation refuses to create a second CA.
-    *("upgrade", "recovery"),
-    *("reinstall", "spire-agent", "guide"),
+    Scenario("runbooks", ["upgrade", "recovery"]),
+    Scenario("pod-certificates", ["pod-files", "pod-times", "mtls-files"],
+             environment={"PATH": os.pathsep.join(filter(None, [os.environ.get("POD_CERTIFICATES_BIN"), os.environ["PATH"]]))}),
+    # After `istio`, an old root authority stays for an hour, so `mtls` could not end.
+    Scenario("features", ["csi", "strangers", "restart", "rotation", "mtls", "resources", "scale", "tokens", "other-clusters", "istio"]),
+    Scenario("installations", ["reinstall", "spire-agent", "guide"]),
+    Scenario("clusters", [], "kubernetes/clusters.sh"),
+    Scenario("lifecycle", os.environ.get("EVENTS", "").split(), "kubernetes/lifecycle.sh"),
 ]
-WANTED = os.environ.get("CASES", "").split()
-# These two have scripts of their own, because they need a second cluster or node.
-SELECTED_CASES = [case for case in WANTED or CASES if case not in ("clusters", "lifecycle")]
 
 
-class ClusterTest(unittest.TestCase):
-    def script(self, name, *cases):
+def select(names: list[str]) -> list[Scenario]:
+    """Returns the named scenarios, and one for the remaining names, which are cases."""
+    scenarios = [one for one in SCENARIOS if one.name in names or not names]
+    cases = [name for name in names if all(name != one.name for one in SCENARIOS)]
+    return [*scenarios, Scenario("cases", cases)] if cases else scenarios
+
+
+class Kubernetes(unittest.TestCase):
+    def test_every_scenario_passes(self) -> None:
         require_namespaces()
-        group = f"mintmark-test-{os.getpid()}"
-        # The processes are gone by then, but not their groups.
-        self.addCleanup(run, "find", "/sys/fs/cgroup", "-depth", "-path", f"*/{group}*", "-type", "d", "-exec", "rmdir", "{}", "+")
-        with Site() as site:
-            printed = run(*OWN, DEPLOY / "test" / name, site.folder, MINTMARK, group, *cases)
-            notable = [line for line in printed.splitlines() if ", p99 " in line]
-            print(printed if WANTED else "\n".join(notable))
-
-
-class Kubernetes(ClusterTest):
-    @unittest.skipUnless(SELECTED_CASES, "not selected")
-    def test_pods_get_identities_and_nobody_else(self):
-        self.script("kubernetes.sh", *SELECTED_CASES)
-
-    @unittest.skipIf(WANTED and "lifecycle" not in WANTED, "not selected")
-    def test_no_request_fails_during_the_lifecycle_of_pods_and_nodes(self) -> None:
-        self.script("kubernetes/lifecycle.sh", *os.environ.get("EVENTS", "").split())
-
-    @unittest.skipIf(WANTED and "clusters" not in WANTED, "not selected")
-    def test_two_clusters_share_external_servers_but_not_their_identities(self):
-        self.script("kubernetes/clusters.sh")
+        folder = self.enterContext(Site()).folder
+        run(*OWN, DEPLOY / "test/kubernetes/build-images", folder, MINTMARK)
+        # A scenario spends most of its time waiting for Kubernetes.
+        with ThreadPoolExecutor(int(os.environ.get("JOBS", "3"))) as pool:
+            results = {one.name: pool.submit(one.run, folder / "images.tar") for one in select(os.environ.get("CASES", "").split())}
+        for name, result in results.items():
+            with self.subTest(name):
+                result.result()
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ set -euo pipefail
 folder=$1 binary=$2 cgroup=$3
 cd "$(dirname "$0")/../../.."
 source_tree=$PWD domain=spiffe://example.org
-. deploy/test/kubernetes/images.sh
+. deploy/test/kubernetes/common.sh
 # Commands must not find the sockets of this machine's own daemons.
 mount -t tmpfs tmpfs /run
 ip addr add 10.97.0.1/32 dev lo

@@ -53,7 +53,14 @@ for controller in "${controllers[@]}"; do mkdir -p "$controller$cgroup"; done
 
 start() { "$@" >>"$node_folder/$1.log" 2>&1 & }
 # Retries a command until it succeeds. Only the last attempt prints its output.
-answers() { for _ in $(seq 300); do if "$@" >/dev/null 2>&1; then return; fi; sleep 0.3; done; "$@"; }
+answers() {
+  local end=$((SECONDS + 180))
+  until "$@" >/dev/null 2>&1; do
+    ((SECONDS < end)) || { "$@"; return; }
+    # Most attempts start kubectl, which would keep a core busy without a pause.
+    sleep 1
+  done
+}
 
 start_containerd() {
   start containerd -c "$node_folder/containerd.toml"

@@ -9,7 +9,7 @@ folder=$1 binary=$2 cgroup=$3 events=("${@:4}")
   upgrade_on_a_full_node drain reboot node_deletion ca_rotation
 )
 cd "$(dirname "$0")/../../.."
-. deploy/test/kubernetes/images.sh
+. deploy/test/kubernetes/common.sh
 
 explain() {
   kubectl get -A pods -o wide
@@ -83,7 +83,7 @@ traffic_flows
 # The remaining events also run after a failure, because starting the cluster takes minutes.
 failed_events=() failures=0
 for event in "${events[@]}"; do
-  echo "== $event"
+  echo "== $event (${SECONDS}s)"
   # As the condition of an `if`, the event would ignore `set -e`.
   ("$event") &
   if ! { wait "$!" && traffic_flows && ! has_more ^failed "$failures"; }; then

@@ -84,4 +84,4 @@ while True:
     if time.monotonic() > told + 1:
         told = time.monotonic()
         print(f"{done} handshakes, {failed} failed", flush=True)
-    time.sleep(0.01)
+    time.sleep(0.1)

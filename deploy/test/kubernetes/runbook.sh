@@ -12,11 +12,12 @@ runbook_commands() {
   done
 }
 
-# Runs a section in $folder, and checks that three servers then serve the CA whose pin is $pin.
+# Runs a section in $folder, and checks that three servers then serve the CA whose pin is $pin. The optional second argument
+# is a sed command that edits it.
 follow() {
   echo "-- $1"
   runbook_commands "$1" | sed -E "s|(NEW_)?CHART|$PWD/deploy/chart|; s|NEW_IMAGE|localhost/mintmark:test|; s|PIN|$pin|
-    s|busybox:[^ ]*|localhost/mintmark-setup:test|" >"$folder/commands"
+    s|busybox:[^ ]*|localhost/mintmark-setup:test|; ${2-}" >"$folder/commands"
   [ -s "$folder/commands" ]
   (cd "$folder" && timeout 600 bash -euo pipefail -x commands)
   answers has_three_members

@@ -24,8 +24,7 @@ kubernetes.servers.address = "$(kubectl -n mintmark get pod ca-server-0 -o jsonp
 kubernetes.servers.config_map = "ca-cluster"
 kubernetes.servers.token_file = "$state/token"
 END
-  timeout 60 "$binary" server run --config "$state/server.toml" >"$state/log" 2>&1 || true
-  grep -m 1 "$pod does not belong to the StatefulSet ca-server" "$state/log" || { tail "$state/log"; return 1; }
+  runs_until server "$state" "$pod does not belong to the StatefulSet ca-server"
 }
 stays_out default client default
 # Not even beside the servers.

@@ -18,8 +18,7 @@ trust_bundle_path = "$state/bundle.pem"
 attestation.k8s_psat.cluster = "kubernetes"
 attestation.k8s_psat.token_path = "$state/token"
 END
-  timeout 60 "$binary" agent run --config "$state/agent.toml" >"$state/log" 2>&1 || true
-  grep -m 1 "$reason" "$state/log" || { tail "$state/log"; return 1; }
+  runs_until agent "$state" "$reason"
 }
 bundle() { kubectl -n mintmark get configmap ca-bundle -o jsonpath='{.data.bundle\.pem}'; }
 agent() { kubectl -n mintmark get pods -l app.kubernetes.io/component=agent -o "jsonpath={.items[0].metadata.$1}"; }
