@@ -108,6 +108,11 @@ class Pods(unittest.TestCase):
             budget = render(CHART, *BASE, servers={"count": count})["PodDisruptionBudget", "m-server"]
             self.assertEqual(budget["spec"].get("unhealthyPodEvictionPolicy"), policy)
 
+    def test_only_the_values_replace_the_schedulers_spreading_over_zones(self) -> None:
+        self.assertEqual(field("topologySpreadConstraints"), everywhere(None))
+        racks = [{"maxSkew": 1, "topologyKey": "rack", "whenUnsatisfiable": "DoNotSchedule"}]
+        self.assertEqual(field("topologySpreadConstraints", serverPodSpec={"topologySpreadConstraints": racks})["server"], racks)
+
     def test_probes_tolerate_a_busy_node(self) -> None:
         containers = field("containers")
         for daemon in ("server", "agent"):
