@@ -14,9 +14,9 @@ use crate::rotation_deadlines::COMPROMISE_SPREAD_MAX;
 
 /// How often a server reports its backlog. It is half of the shortest deadline that a rotation can have.
 pub const BACKLOG_REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// The SVIDs per second that a spread asks for. Older agents do not adapt to the servers, so it suits very small ones.
-const SPREAD_PER_SECOND: u64 = 50;
-/// The assumed renewal rate, until there is progress to measure.
+/// The SVIDs per second that a spread asks of servers without a CPU quota.
+const SPREAD_PER_SECOND: u64 = 150;
+/// The assumed renewal rate of servers with one core each, until there is progress to measure.
 const EXPECTED_PER_SECOND: u64 = 400;
 /// A planning run may scan all agents, and their reports keep causing runs. This pause keeps the total cost linear.
 const PLANNING_PAUSE_PER_AGENT: Duration = Duration::from_micros(50);
@@ -78,7 +78,7 @@ pub fn background_delay(state: &State, tainted: &Authority) -> Duration {
 pub fn announced_spread(state: &State, tainted: &Authority) -> Duration {
     let recorded = Duration::from_secs(tainted.taint_spread_seconds);
     if is_manual_taint(tainted) {
-        tainted_svid_replacement_period(state).min(COMPROMISE_SPREAD_MAX)
+        replacement_period(state, SPREAD_PER_SECOND).min(COMPROMISE_SPREAD_MAX)
     } else if state.is_authority_compromised(tainted) {
         recorded.min(COMPROMISE_SPREAD_MAX)
     } else {
@@ -86,9 +86,19 @@ pub fn announced_spread(state: &State, tainted: &Authority) -> Duration {
     }
 }
 
-/// Returns the spread that the authority would get if it were tainted now.
-pub(crate) fn renewal_spread(state: &State, authority: &Authority, now: Timestamp) -> Duration {
-    let period = tainted_svid_replacement_period(state);
+/// Returns the spread that the authority would get if it were tainted now. Older agents do not adapt to the servers, so a
+/// small CPU `quota`, in cores, prolongs it.
+#[must_use]
+pub fn renewal_spread(
+    state: &State,
+    authority: &Authority,
+    quota: Option<f64>,
+    now: Timestamp,
+) -> Duration {
+    let affordable = quota.map_or(u64::MAX, |cores| {
+        (cores * EXPECTED_PER_SECOND as f64) as u64
+    });
+    let period = replacement_period(state, affordable.min(SPREAD_PER_SECOND));
     // If no agent follows the spread, a long one would only prolong the wait for a stuck node.
     let is_unused = can_wait_for_capacity(state, authority) && !has_older_agents(state, now);
     if is_unused || state.is_authority_compromised(authority) {
@@ -99,13 +109,13 @@ pub(crate) fn renewal_spread(state: &State, authority: &Authority, now: Timestam
 }
 
 /// Returns a spread for all valid SVIDs. It is capped at the time that regular renewal would take.
-#[must_use]
-pub fn tainted_svid_replacement_period(state: &State) -> Duration {
+fn replacement_period(state: &State, per_second: u64) -> Duration {
     let valid = u64::try_from(state.unexpired_serial_count()).unwrap_or(u64::MAX);
     let half_life = state
         .settings()
         .map_or(0, |settings| settings.x509_svid_ttl_seconds / 2);
-    Duration::from_secs((valid / SPREAD_PER_SECOND).min(half_life)).max(SVID_REPLACEMENT_PERIOD_MIN)
+    let seconds = valid.checked_div(per_second).unwrap_or(u64::MAX);
+    Duration::from_secs(seconds.min(half_life)).max(SVID_REPLACEMENT_PERIOD_MIN)
 }
 
 /// Returns true if an agent that knows the active authority predates background requests, or reports no release.
@@ -132,10 +142,14 @@ pub(crate) fn awaits_capacity(state: &State, now: Timestamp) -> bool {
     now.since(reported) < BACKLOG_REPORT_INTERVAL.saturating_mul(3)
 }
 
-/// Estimates how long the renewals would take if the authority were tainted now.
+/// Estimates how long the renewals take from the authority's taint.
 pub(crate) fn expected_renewal_time(state: &State, old: &Authority, now: Timestamp) -> Duration {
     if has_older_agents(state, now) {
-        return renewal_spread(state, old, now);
+        return if old.tainted {
+            announced_spread(state, old)
+        } else {
+            renewal_spread(state, old, None, now)
+        };
     }
     let seconds = state.unexpired_serial_count() as u64 / EXPECTED_PER_SECOND;
     Duration::from_secs(seconds).max(SVID_REPLACEMENT_PERIOD_MIN)

@@ -24,7 +24,7 @@ use mintmark_state::{
 
 use crate::compromise::{must_revoke, overdue_servers};
 use crate::key_set_cache::earliest_activation_for_verifiers;
-use crate::renewal_pace::{announced_spread, is_routine_taint, renewal_spread};
+use crate::renewal_pace::{announced_spread, is_routine_taint};
 use crate::rotation_deadlines::{activation_deadline, awaited_renewals, revocation_deadline};
 
 /// How long a prepared authority waits for other servers' proofs of possession before it is published.
@@ -74,8 +74,6 @@ pub enum RotationStep {
     Taint {
         /// ID of the authority.
         id: String,
-        /// Time over which agents spread the replacement.
-        spread: Duration,
     },
     /// Remove the authority from the bundle, once its SVIDs are renewed or the deadline has passed.
     Revoke {
@@ -94,15 +92,6 @@ pub enum RotationStep {
 }
 
 impl RotationStep {
-    /// Compares two steps, except for a taint's spread, which changes with the number of SVIDs.
-    #[must_use]
-    pub fn is_same_as(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Taint { id, .. }, Self::Taint { id: other, .. }) => id == other,
-            _ => self == other,
-        }
-    }
-
     /// Returns how long the step must have been due before it is performed. This is the grace period of a revocation
     /// that follows the last renewal.
     #[must_use]
@@ -128,7 +117,7 @@ impl RotationStep {
                 !state.activation_is_forced(next.kind(), now)
                     && !state.may_skip_acks_after_server_removal(next.kind(), &missing)
             }),
-            Self::Taint { id, .. } => state.is_signing_authority(id, now),
+            Self::Taint { id } => state.is_signing_authority(id, now),
             Self::Revoke { id } => state
                 .authority(id)
                 .is_some_and(|old| state.agents_with_svids_signed_by(old, now).next().is_some()),
@@ -243,7 +232,7 @@ fn plan_kind(
         let useless = authority.tainted || authority.not_after_ms <= now.unix_millis();
         // Only one successor per kind can be pending, so retire this successor before preparing its replacement.
         if is_outdated(authority) || useless {
-            return Some(removal(state, authority, now));
+            return Some(removal(state, authority));
         }
         on_its_way = Some(authority);
     }
@@ -299,7 +288,7 @@ fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rota
     });
     old.find_map(|authority| {
         if !authority.tainted {
-            return Some(taint(state, authority, now));
+            return Some(taint(authority));
         }
         let deadline = revocation_deadline(state, authority, revocable_from(state, authority));
         let tainted_for = now.since(Timestamp::from_unix_millis(authority.tainted_at_ms));
@@ -315,10 +304,9 @@ fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rota
     })
 }
 
-fn taint(state: &State, authority: &Authority, now: Timestamp) -> RotationStep {
+fn taint(authority: &Authority) -> RotationStep {
     RotationStep::Taint {
         id: authority.id.clone(),
-        spread: renewal_spread(state, authority, now),
     }
 }
 
@@ -463,7 +451,7 @@ fn activation_at_deadline(
 ) -> RotationStep {
     let is_allowed = state.may_skip_parties(active) || state.activation_is_forced(next.kind(), now);
     if !is_allowed || state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
-        return taint(state, active, now);
+        return taint(active);
     }
     RotationStep::Activate {
         id: next.id.clone(),
@@ -540,21 +528,21 @@ fn retirable(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rotat
         .authorities(kind)
         .filter(|authority| authority.state() == AuthorityState::Old);
     old.find(|authority| authority.last_svid_not_after_ms < now.unix_millis())
-        .map(|authority| removal(state, authority, now))
+        .map(|authority| removal(state, authority))
 }
 
 /// Plans the removal of an authority that has no valid SVIDs. Servers of release 0.4 recognize expired SVIDs from any
 /// retired authority, so a compromised one is revoked instead.
-fn removal(state: &State, authority: &Authority, now: Timestamp) -> RotationStep {
+fn removal(state: &State, authority: &Authority) -> RotationStep {
     let id = authority.id.clone();
     // The taint keeps a restore from bringing back a key that an operator has replaced.
     let is_replaced_jwt_key = authority.kind() == AuthorityKind::Jwt
         && authority.last_svid_not_after_ms != 0
         && state.should_withdraw_authority(authority);
     match (state.is_authority_compromised(authority), authority.tainted) {
-        (false, false) if is_replaced_jwt_key => taint(state, authority, now),
+        (false, false) if is_replaced_jwt_key => taint(authority),
         (false, _) => RotationStep::Retire { id },
-        (true, false) => taint(state, authority, now),
+        (true, false) => taint(authority),
         (true, true) => RotationStep::Revoke { id },
     }
 }

@@ -123,8 +123,7 @@ struct QueueState {
 }
 
 /// Worker threads of the current runtime.
-#[must_use]
-pub fn worker_threads() -> usize {
+fn worker_threads() -> usize {
     tokio::runtime::Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers())
 }
 

@@ -28,7 +28,7 @@ use mintmark_proto::mintmark::raft::v1::{
     Refusal, RemoveServer, RetireAuthority, RevokeAuthority, TaintAuthority, command,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
-use mintmark_queries::renewal_pace::planning_pause;
+use mintmark_queries::renewal_pace::{planning_pause, renewal_spread};
 use mintmark_queries::rotation::{
     RotationStep, authorities_needing_key_proof, due_steps, is_private_key_needed,
     newest_x509_authority, pending_x509_authority,
@@ -191,9 +191,9 @@ impl AuthorityRotation {
                 steps
             });
             // Steps that are still due keep their backoff. Steps that another server completed are dropped.
-            due.retain(|(step, _)| steps.iter().any(|one| one.is_same_as(step)));
+            due.retain(|(step, _)| steps.contains(step));
             for step in steps {
-                if !due.iter().any(|(known, _)| known.is_same_as(&step)) {
+                if !due.iter().any(|(known, _)| *known == step) {
                     if job.involves_upstream(&step) {
                         job.upstream_waker.wake();
                     }
@@ -361,9 +361,9 @@ impl RotationJob {
             RotationStep::Retire { id } => command::Body::RetireAuthority(RetireAuthority {
                 authority_id: id.clone(),
             }),
-            RotationStep::Taint { id, spread } => command::Body::TaintAuthority(TaintAuthority {
+            RotationStep::Taint { id } => command::Body::TaintAuthority(TaintAuthority {
                 authority_id: id.clone(),
-                spread_seconds: spread.as_secs(),
+                spread_seconds: self.spread(id).unwrap_or_default().as_secs(),
             }),
             RotationStep::Revoke { id } => command::Body::RevokeAuthority(RevokeAuthority {
                 authority_id: id.clone(),
@@ -389,6 +389,13 @@ impl RotationJob {
         };
         self.propose(body, self.actor()).await?;
         Ok(())
+    }
+
+    fn spread(&self, id: &str) -> Option<Duration> {
+        let quota = self.host.cpu.quota();
+        let now = self.host.clock.now();
+        self.consensus
+            .read(|state| Some(renewal_spread(state, state.authority(id)?, quota, now)))
     }
 
     pub fn prepare(

@@ -14,7 +14,7 @@ use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, Wrapped
 use mintmark_queries::replacement_progress::{
     AuthorityKindProgress, ReplacementPhase, replacement_progress,
 };
-use mintmark_queries::rotation::{RotationStep, SVID_REPLACEMENT_PERIOD_MIN, due_steps};
+use mintmark_queries::rotation::{RotationStep, due_steps};
 use mintmark_state::testing::*;
 use mintmark_state::{DataKeyStep, FORMAT_AUTHORITY_REPLACEMENT, State};
 
@@ -73,10 +73,7 @@ pub fn take(cluster: &mut TestCluster, step: &RotationStep, n: usize) {
         }
         RotationStep::Publish { id } => publish_authority(id),
         RotationStep::Activate { id, ground } => activate(id, *ground),
-        RotationStep::Taint { id, spread } => Body::TaintAuthority(TaintAuthority {
-            authority_id: id.clone(),
-            spread_seconds: spread.as_secs(),
-        }),
+        RotationStep::Taint { id } => taint_with_spread(id, spread_seconds(cluster, id, None)),
         RotationStep::Revoke { id } => Body::RevokeAuthority(RevokeAuthority {
             authority_id: id.clone(),
         }),
@@ -93,6 +90,24 @@ pub fn progress_of(cluster: &TestCluster) -> Vec<AuthorityKindProgress> {
 fn phase(cluster: &TestCluster, kind: AuthorityKind) -> ReplacementPhase {
     let parts = progress_of(cluster);
     parts.iter().find(|part| part.kind == kind).unwrap().phase
+}
+
+fn spread_seconds(cluster: &TestCluster, id: &str, quota: Option<f64>) -> u64 {
+    let authority = cluster.state.authority(id).unwrap();
+    mintmark_queries::renewal_pace::renewal_spread(
+        &cluster.state,
+        authority,
+        quota,
+        cluster.timestamp(),
+    )
+    .as_secs()
+}
+
+fn taint_with_spread(id: &str, spread_seconds: u64) -> Body {
+    Body::TaintAuthority(TaintAuthority {
+        authority_id: id.into(),
+        spread_seconds,
+    })
 }
 
 #[test]
@@ -126,10 +141,7 @@ fn an_authority_is_revoked_only_when_nobody_holds_anything_that_it_signed() {
         "no agent has replaced anything before the taint"
     );
 
-    let taint = RotationStep::Taint {
-        id: "x0".into(),
-        spread: SVID_REPLACEMENT_PERIOD_MIN,
-    };
+    let taint = RotationStep::Taint { id: "x0".into() };
     assert_eq!(due(&cluster), std::slice::from_ref(&taint));
     take(&mut cluster, &taint, 0);
     assert_eq!(phase(&cluster, X509), ReplacementPhase::Taint);
@@ -280,26 +292,26 @@ fn the_format_before_knows_nothing_of_it() {
 }
 
 #[test]
-fn a_large_fleet_has_longer_to_replace_its_svids() {
+fn a_large_fleet_or_a_small_server_has_longer_to_replace_its_svids() {
     let mut cluster = raised();
-    assert_eq!(
-        mintmark_queries::renewal_pace::tainted_svid_replacement_period(&cluster.state),
-        Duration::from_secs(10)
-    );
+    assert_eq!(spread_seconds(&cluster, "x0", None), 10);
     for _ in 0..50 {
         let intents: Vec<_> = (0..100).map(|_| cluster.mint_intent("/many")).collect();
         cluster.accept(local_actor(), issue_batch(intents));
     }
-    assert_eq!(
-        mintmark_queries::renewal_pace::tainted_svid_replacement_period(&cluster.state),
-        Duration::from_secs(100)
-    );
+    for (quota, seconds) in [
+        (None, 33),
+        (Some(2.0), 33),
+        (Some(0.125), 100),
+        (Some(0.001), 1800),
+    ] {
+        assert_eq!(spread_seconds(&cluster, "x0", quota), seconds, "{quota:?}");
+    }
     // A manual taint records no spread.
-    let (id, spread) = ("x0".to_owned(), Duration::ZERO);
-    take(&mut cluster, &RotationStep::Taint { id, spread }, 0);
+    cluster.accept(server_actor(1), taint_with_spread("x0", 0));
     let old = cluster.state.authority("x0").unwrap();
     let revocable = mintmark_queries::rotation::revocable_from(&cluster.state, old);
-    assert_eq!(revocable.unix_millis() - old.tainted_at_ms, 105_000);
+    assert_eq!(revocable.unix_millis() - old.tainted_at_ms, 38_000);
 }
 
 #[test]
@@ -312,8 +324,7 @@ fn the_revocation_and_its_forecast_follow_the_renewals_and_not_the_spread() {
         let sequence = cluster.state.bundle_sequence();
         cluster.accept(server_actor(1), acknowledge(AGENT, sequence));
     }
-    let (id, spread) = ("x0".to_owned(), Duration::from_secs(100));
-    take(&mut cluster, &RotationStep::Taint { id, spread }, 0);
+    cluster.accept(server_actor(1), taint_with_spread("x0", 100));
     cluster.sleep(20 * SECOND);
     assert_eq!(due(&cluster), []);
     let report = replaced_everything(&cluster, AGENT);
