@@ -21,8 +21,12 @@ static void share(void *start, size_t length, const char *path) {
     flock(file, LOCK_UN);
     void *shared = mmap(NULL, length, PROT_READ, MAP_PRIVATE, file, 0);
     if (shared == MAP_FAILED) err(1, "cannot map %s", path);
-    if (memcmp(shared, start, length) != 0) errx(1, "%s was relocated to other addresses", path);
-    if (mremap(shared, length, length, MREMAP_MAYMOVE | MREMAP_FIXED, start) == MAP_FAILED) err(1, "cannot move %s", path);
+    // Installing a library during a run changes the loader's cache, and with it the addresses.
+    if (memcmp(shared, start, length) != 0) {
+        munmap(shared, length);
+    } else if (mremap(shared, length, length, MREMAP_MAYMOVE | MREMAP_FIXED, start) == MAP_FAILED) {
+        err(1, "cannot move %s", path);
+    }
     close(file);
 }
 
