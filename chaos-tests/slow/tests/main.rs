@@ -7,6 +7,8 @@ mod archive;
 mod aws;
 mod browser;
 mod claims;
+#[path = "../../tests/clean_environment.rs"]
+mod clean_environment;
 mod clients;
 mod endurance;
 mod envoy;

@@ -169,7 +169,7 @@ mod tests {
     async fn a_command_that_hangs_ends_with_all_that_it_started() {
         let folder = tempfile::tempdir().unwrap();
         let pid_file = folder.path().join("pid");
-        let line = format!("sleep 600 & echo $! > {}; wait", pid_file.display());
+        let line = format!("sleep 600 & echo $! > '{}'; wait", pid_file.display());
         let mut command = Command::new("sh");
         command.args(["-c", &line]);
         let limit = Duration::from_secs(1);
@@ -312,7 +312,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let directory = folder.path();
         let told = directory.join("told");
-        let line = format!("printf %s \"$MINTMARK_EXPORT_DIR\" > {}", told.display());
+        let line = format!("printf %s \"$MINTMARK_EXPORT_DIR\" > '{}'", told.display());
         ReloadAction::Command(line)
             .run(directory, &ReloadHistory::default(), &context)
             .await

@@ -11,6 +11,7 @@
 
 use std::io::ErrorKind;
 use std::path::Path;
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -44,8 +45,21 @@ async fn tcp(network: &dyn Network) {
     .await;
 
     drop(listener);
-    let error = network.connect(&address).await.err().unwrap();
-    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+    // A child that another test has forked keeps the listener open until it executes its program.
+    let refused = async {
+        while network
+            .connect(&address)
+            .await
+            .err()
+            .map(|error| error.kind())
+            != Some(ErrorKind::ConnectionRefused)
+        {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), refused)
+        .await
+        .unwrap();
     drop(network.listen(&address).await.unwrap());
 }
 

@@ -169,8 +169,11 @@ async fn a_folder_is_made_again_with_the_mode_that_it_had() {
 async fn a_stale_socket_is_replaced() {
     let folder = folder();
     let path = folder.path().join("api.sock");
-    // A std listener leaves its file behind, as a killed process does.
-    drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
+    // This leaves a file behind, as a killed process does. A listener could stay open in another test's forked child.
+    tokio::net::UnixSocket::new_stream()
+        .unwrap()
+        .bind(&path)
+        .unwrap();
     assert!(path.exists());
     let _listener = UnixListener::bind(&path, SocketPermissions::PRIVATE)
         .await
