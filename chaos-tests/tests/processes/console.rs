@@ -82,6 +82,8 @@ fn the_overview_summarizes_the_cluster_and_leads_to_agents_and_entries() {
         "1 agent",
     );
     page_with(&ui, "agents?state=offline", "0 agents");
+    let joins = page_with(&ui, "changes?actor=attested+node", ">attested node<");
+    assert!(!joins.contains(">unauthenticated<"), "{joins}");
     page_with(&ui, "agents?state=missing", "0 agents");
     let shared = UiPage::open(dev.command(&["ui", "agents?state=offline"]));
     let first_page = page_with(&shared, "", "0 agents");

@@ -108,7 +108,7 @@ impl Events {
             vec![
                 action,
                 self.names.subject_cell(leaf),
-                self.names.actor_cell(&leaf.actor),
+                self.names.actor_cell(leaf),
                 Cell::from(time),
                 Cell::from(leaf.index.to_string()).with_link(event_url(leaf.index)),
             ]

@@ -16,10 +16,14 @@ use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial};
 use super::operator::{OPERATOR_SUBJECT, OperatorNames};
 use super::page_content::Query;
 
-/// Display labels for actors that are not identities.
-pub const ACTOR_LABELS: [(&str, &str); 2] = [
+pub const ATTESTED_NODE: &str = "attested node";
+pub const VERIFIED_CALLER: &str = "verified caller";
+/// Display labels for actors that are not identities. An actor's first label is its default.
+pub const ACTOR_LABELS: [(&str, &str); 4] = [
     ("local", "local administrator"),
     ("nobody", "unauthenticated"),
+    ("nobody", ATTESTED_NODE),
+    ("nobody", VERIFIED_CALLER),
 ];
 /// Maximum number of operators that a name may resolve to.
 const OPERATORS_MAX: usize = 4;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_cli_common::agent_presence::fetch_agent_presence;
+use mintmark_cli_common::names::RECORDED_ANONYMOUS_ACTOR;
 use mintmark_cli_common::short_ids::shorten_ids;
 use mintmark_html::table::Cell;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -10,9 +11,11 @@ use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_records::changes::RecordedChange;
 use mintmark_records::join_token::SERVER_TOKEN_REASON;
+use mintmark_records::leaf::DECISION_ACCEPTED;
 use tonic::transport::Channel;
 
 use super::changes::{actor_cell, actor_url};
+use super::event_filter::{ATTESTED_NODE, VERIFIED_CALLER};
 use super::operator::{OperatorNames, operator_name};
 use super::page_content::{page_url, short_id, subject_url};
 
@@ -49,7 +52,16 @@ impl EventNames {
         cell.with_link(subject_url(subject))
     }
 
-    pub fn actor_cell(&self, actor: &str) -> Cell {
+    pub fn actor_cell(&self, leaf: &Leaf) -> Cell {
+        let actor = leaf.actor.as_str();
+        // Such a caller has no identity yet, but the event was accepted because it presented a valid credential.
+        if actor == RECORDED_ANONYMOUS_ACTOR && leaf.decision == DECISION_ACCEPTED {
+            let label = match leaf.action.split_once('.') {
+                Some(("agent" | "entry", _)) => ATTESTED_NODE,
+                _ => VERIFIED_CALLER,
+            };
+            return Cell::from(label).with_link(actor_url(actor));
+        }
         match self.node_name(actor) {
             Some(name) => Cell::from(name).with_link(actor_url(actor)),
             None => actor_cell(actor, &self.operators),

@@ -99,7 +99,7 @@ fn facts(leaf: &wire::Leaf, names: &EventNames) -> Vec<(&'static str, Cell)> {
     let path = |id: &str, url: fn(&str) -> String| Cell::from(short_id(id)).with_link(url(id));
     vec![
         ("Time", Cell::from(time).with_note(time.to_string())),
-        ("Actor", names.actor_cell(&leaf.actor)),
+        ("Actor", names.actor_cell(leaf)),
         ("Subject", names.subject_cell(leaf)),
         ("Reason", leaf.reason.as_str().into()),
         ("Entry", Cell::code(entry_id).with_link(entry_url(entry_id))),
