@@ -34,6 +34,7 @@ use serde::de::DeserializeOwned;
 use self::exec::CredentialCache;
 
 mod exec;
+mod expiry;
 mod kubeconfig;
 mod watch;
 

@@ -99,7 +99,7 @@ impl HttpServer {
     }
 
     /// Accepts connections until draining starts. Open connections keep running in `tasks`, hold a drain guard, and are
-    /// closed when the drain ends.
+    /// closed when the drain ends. After a panic, accepting resumes on the same socket.
     pub fn serve(
         self,
         mut listener: Box<dyn Listener>,
@@ -110,20 +110,20 @@ impl HttpServer {
             let admission = ConnectionAdmission::new(&self.limits, self.metrics.clone());
             let handshake = self.tls.is_some();
             let shared = Arc::new((self, drain.clone()));
-            accept_loop(
-                &mut *listener,
-                &admission,
-                handshake,
-                &drain,
-                |stream, peer, place| {
-                    let shared = Arc::clone(&shared);
-                    tasks.spawn_isolated("http connection", async move {
-                        let (server, drain) = &*shared;
-                        server.connection(stream, peer, place, drain).await;
-                    });
-                },
-            )
-            .await;
+            let spawn = |stream: BoxStream, peer: ConnectionPeer, place: ConnectionSlot| {
+                let shared = Arc::clone(&shared);
+                tasks.spawn_isolated("http connection", async move {
+                    let (server, drain) = &*shared;
+                    server.connection(stream, peer, place, drain).await;
+                });
+            };
+            let mut supervisor = tasks.supervisor("http listener");
+            loop {
+                let run = accept_loop(&mut *listener, &admission, handshake, &drain, spawn);
+                if !supervisor.should_restart(Box::pin(run)).await {
+                    return;
+                }
+            }
         })
     }
 

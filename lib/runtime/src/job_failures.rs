@@ -48,6 +48,10 @@ pub enum ServerJob {
     KubernetesEntries,
     /// A custom resource for a federation is invalid or rejected.
     KubernetesFederations,
+    /// A task panicked recently.
+    Panic,
+    /// A certificate, token or key expires soon.
+    Expiry,
 }
 
 impl ServerJob {
@@ -72,6 +76,8 @@ impl ServerJob {
             Self::OtherCluster => "other-cluster",
             Self::LostCommits => "lost-commits",
             Self::PeerKey => "peer-key",
+            Self::Panic => "panic",
+            Self::Expiry => "expiry",
             Self::KubernetesEntries | Self::KubernetesFederations => "kubernetes-resource",
         }
     }

@@ -9,7 +9,6 @@ use std::fmt;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -20,10 +19,16 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 mod executor;
+mod panics;
 pub mod periodic;
+mod supervisor;
 
 pub(crate) use self::executor::is_priority_thread;
 pub use self::executor::{Executor, without_blocking_priority_tasks};
+use self::panics::CURRENT_TASK;
+pub use self::panics::PanicLog;
+pub(crate) use self::panics::record_blocking_panic;
+pub use self::supervisor::Supervisor;
 
 /// The tasks of one real or simulated process. Clones share state.
 #[derive(Clone)]
@@ -34,7 +39,7 @@ struct Inner {
     running: Mutex<RunningTasks>,
     changed: watch::Sender<()>,
     failure: watch::Sender<Option<TaskPanic>>,
-    panics: AtomicU64,
+    panics: PanicLog,
 }
 
 #[derive(Default)]
@@ -79,12 +84,22 @@ impl Tasks {
     /// Creates an empty task set.
     #[must_use]
     pub fn new() -> Self {
+        Self::reporting_to(PanicLog::default())
+    }
+
+    /// Creates another task set of the same process, which shuts down separately.
+    #[must_use]
+    pub fn sibling(&self) -> Self {
+        Self::reporting_to(self.panics())
+    }
+
+    fn reporting_to(panics: PanicLog) -> Self {
         let inner = Arc::new(Inner {
             token: CancellationToken::new(),
             running: Mutex::default(),
             changed: watch::Sender::new(()),
             failure: watch::Sender::new(None),
-            panics: AtomicU64::new(0),
+            panics,
         });
         Self(inner, Executor::default())
     }
@@ -95,7 +110,8 @@ impl Tasks {
         Self(Arc::clone(&self.0), executor)
     }
 
-    /// Spawns a critical task. If it panics, [`Tasks::wait_for_panic`] returns.
+    /// Spawns a critical task. If it panics, [`Tasks::wait_for_panic`] returns. Optional parts use
+    /// [`Tasks::spawn_supervised`] instead.
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         self.start(name, OnPanic::Fail, Box::pin(future));
     }
@@ -121,7 +137,8 @@ impl Tasks {
         // The task owns its registration, so that aborting it also deregisters it.
         let guarded = async move {
             let registered = registered;
-            if let Err(panic) = AssertUnwindSafe(future).catch_unwind().await {
+            let named = CURRENT_TASK.scope((name, tasks.panics()), future);
+            if let Err(panic) = AssertUnwindSafe(named).catch_unwind().await {
                 tasks.report(registered.name, on_panic, panic.as_ref());
             }
         };
@@ -168,14 +185,19 @@ impl Tasks {
 
     /// Logs and counts a panic caught elsewhere, such as in a request handler.
     pub fn record_panic(&self, name: &'static str, message: &str) {
-        self.0.panics.fetch_add(1, Ordering::Relaxed);
-        tracing::error!(task = name, message, "panic");
+        self.0.panics.record(name, message);
     }
 
-    /// Returns the number of panics so far. The simulator requires this to be zero.
+    /// Returns the panics of this set and its siblings.
+    #[must_use]
+    pub fn panics(&self) -> PanicLog {
+        self.0.panics.clone()
+    }
+
+    /// Returns the number of panics so far.
     #[must_use]
     pub fn panic_count(&self) -> u64 {
-        self.0.panics.load(Ordering::Relaxed)
+        self.0.panics.count()
     }
 
     /// Returns the token that is cancelled on shutdown.

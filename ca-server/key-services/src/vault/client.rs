@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode};
 use mintmark_identity::pem;
+use mintmark_identity::svid::x509::usability::certificate_validity;
 use mintmark_runtime::Host;
 use mintmark_runtime::environment::Environment;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -30,7 +31,6 @@ use zeroize::Zeroizing;
 use self::login::Session;
 use super::connection::{Connection, ConnectionConfig, Credentials};
 use super::response::parse_response;
-use crate::lifetime::certificate_validity;
 use crate::secret_file::read_secret;
 use crate::{ErrorKind, KeyServiceError};
 

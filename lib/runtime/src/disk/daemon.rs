@@ -13,6 +13,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -29,7 +30,7 @@ use super::{
     Device, Disk, DiskLock, DiskSpace, FileOwner, FileStatus, InsecureFolder, StoreBackend,
     UntrustedFile,
 };
-use crate::task::is_priority_thread;
+use crate::task::{is_priority_thread, record_blocking_panic};
 
 /// The time after which a file system that has not responded counts as stalled.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -163,12 +164,16 @@ impl DaemonDisk {
             let permit = self.reads.acquire(path, deadline)?;
             let (disk, (send, receive)) = (Arc::clone(&self.disk), mpsc::sync_channel(1));
             runtime.spawn_blocking(move || {
-                let result = read(&*disk, &permit.path);
+                let result = catch_unwind(AssertUnwindSafe(|| read(&*disk, &permit.path)));
                 drop(permit);
                 // The receiver is gone after a timeout.
                 let _ = send.send(result);
             });
-            receive.recv_timeout(deadline - Instant::now()).ok()
+            let outcome = receive.recv_timeout(deadline - Instant::now()).ok()?;
+            Some(outcome.unwrap_or_else(|panic| {
+                record_blocking_panic(&*panic);
+                Err(io::Error::other("the read panicked"))
+            }))
         });
         result.unwrap_or_else(|| {
             Err(io::Error::new(

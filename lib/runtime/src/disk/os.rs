@@ -322,6 +322,9 @@ impl Disk for OsDisk {
         let finished = tokio::task::spawn_blocking(work).await;
         if let Err(error) = finished {
             tracing::error!(%error, "blocking task failed");
+            if let Ok(panic) = error.try_into_panic() {
+                crate::task::record_blocking_panic(&*panic);
+            }
         }
     }
 }

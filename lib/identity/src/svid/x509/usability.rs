@@ -1,5 +1,7 @@
 //! Explains why certificates that a user supplies cannot be used at a given time.
 
+use der::asn1::{AnyRef, GeneralizedTime, UtcTime};
+use der::{Decode as _, SliceReader, Tag, Tagged as _};
 use rustls_pki_types::CertificateDer;
 
 use super::anchor::check_signing_certificate;
@@ -26,6 +28,26 @@ pub fn check_validity(der: &[u8], now: Timestamp) -> Result<(), String> {
     };
     let subject = format_distinguished_name(parts.tbs.subject);
     Err(format!("the certificate {subject:?} {problem}"))
+}
+
+/// Decodes only the validity period, because other products accept certificates that the SVID parser rejects.
+#[must_use]
+pub fn certificate_validity(der: &[u8]) -> Option<(Timestamp, Timestamp)> {
+    fn fields(sequence: AnyRef<'_>) -> impl Iterator<Item = AnyRef<'_>> {
+        let mut reader = SliceReader::new(sequence.value()).ok();
+        std::iter::from_fn(move || AnyRef::decode(reader.as_mut()?).ok())
+    }
+    let signed = fields(AnyRef::from_der(der).ok()?).next()?;
+    // The signature algorithm and the issuer come first.
+    let mut sequences = fields(signed).filter(|field| field.tag() == Tag::Sequence);
+    let mut times = fields(sequences.nth(2)?).filter_map(|time| {
+        let since_epoch = match time.tag() {
+            Tag::UtcTime => time.decode_as::<UtcTime>().ok()?.to_unix_duration(),
+            _ => time.decode_as::<GeneralizedTime>().ok()?.to_unix_duration(),
+        };
+        Some(Timestamp::UNIX_EPOCH.saturating_add(since_epoch))
+    });
+    times.next().zip(times.next())
 }
 
 /// Checks that at least one root is valid, unless there are none. Expired roots often remain beside their successors.
