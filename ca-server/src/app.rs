@@ -219,7 +219,7 @@ impl RunningServer {
         &self.rotation
     }
 
-    /// Returns the tasks that serve connections and streams. A panic in any of them stops the server.
+    /// Returns the tasks that serve connections and streams.
     #[must_use]
     pub fn serving_tasks(&self) -> &Tasks {
         &self.serving

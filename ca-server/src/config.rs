@@ -6,6 +6,7 @@
 pub mod archive;
 pub mod checked;
 mod faults;
+pub mod kubeconfigs;
 pub mod limits;
 pub mod openid;
 mod raft_timing;

@@ -17,6 +17,7 @@ use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Trouble};
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::job_failures::{JobFailures, ServerJob};
+use mintmark_runtime::process_health::ProcessHealth;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_runtime::work_queue::WorkQueue;
 use mintmark_signer::SealStatus;
@@ -25,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cpu_headroom::CpuHeadroom;
 use crate::disk_sampler::DiskSampler;
+use crate::expiries::ClusterExpiries;
 use crate::limit_monitor::LimitMonitor;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,7 +38,9 @@ const GROWTH_INTERVAL: Duration = Duration::from_secs(15 * 60);
 const AUDIT_SINK: &str = "audit-sink";
 
 /// The job that keeps this server's health report current.
+#[derive(Clone)]
 pub struct HealthReporter {
+    pub process: ProcessHealth,
     pub host: Host,
     pub consensus: Consensus,
     pub audit: AuditLog,
@@ -57,6 +61,7 @@ impl HealthReporter {
         let mut headroom = CpuHeadroom::default();
         let mut growth = GrowthMeter::default();
         let mut sampler = DiskSampler::default();
+        let mut expiries = ClusterExpiries::new(self.consensus.clone(), self.job_failures.clone());
         while schedule.next().await {
             let cores = self.work_queue.fit_to(&self.host.cpu);
             let cpu_time = self.host.cpu.time_used();
@@ -80,6 +85,11 @@ impl HealthReporter {
             limits.record_contact(!last.stale && !last.clock.is_empty());
             health.troubles.extend(limits.check(&self.metrics));
             health.troubles.extend(headroom.check(cpu_time, cores));
+            let due = expiries.update(&self.process.expiries, &last, self.host.clock.now());
+            health.troubles.extend(due.into_iter().map(|what| Trouble {
+                id: ServerJob::Expiry.id().to_owned(),
+                what,
+            }));
             let health = with_current_figures(&self.consensus, health);
             self.consensus.member_health().set_own_health(health);
         }
@@ -92,8 +102,10 @@ impl HealthReporter {
         // The conflict comes first, because a long report is truncated.
         let conflict =
             describe_log_conflict(&self.consensus).map(|what| (ServerJob::LostCommits.id(), what));
+        let panics = self.process.panics.describe_recent();
         let all = conflict
             .into_iter()
+            .chain(panics.map(|what| (ServerJob::Panic.id(), what)))
             .chain(sinks)
             .chain(jobs.map(|(job, what)| (job.id(), what)));
         all.map(|(id, what)| Trouble {

@@ -14,6 +14,7 @@ mod cluster;
 pub mod config;
 mod cpu_headroom;
 mod disk_sampler;
+mod expiries;
 mod health;
 mod limit_monitor;
 mod openid;

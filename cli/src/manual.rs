@@ -41,6 +41,7 @@ const PAGES: &[(&str, &str)] = pages![
     "roles",
     "runbooks/agent-offline",
     "runbooks/compromise",
+    "runbooks/expiry",
     "runbooks/full-disk",
     "runbooks/kubernetes",
     "runbooks/lost-disk",

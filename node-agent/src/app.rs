@@ -192,6 +192,8 @@ impl Agent {
         let starting = readiness.add_condition("start");
         listeners.serve(&core, &config, &tasks, &watch, &readiness)?;
         core.storage.start(&tasks);
+        let expiries = &core.local_api.node_reporter.process.expiries;
+        expiries.watch_files(&host, crate::expiries::configured_files(&config), &tasks);
         let (lock, failure) = core.start_jobs(opened, pending_jobs, &config, &tasks, &readiness);
         if config.workload.k8s.is_some() {
             kubernetes::start_pod_tasks(&core, &config, &readiness, &tasks);

@@ -21,6 +21,7 @@ mod connection;
 mod connection_task;
 pub mod csi;
 mod csr;
+mod expiries;
 pub mod grpc_status;
 mod health;
 pub mod issuer;

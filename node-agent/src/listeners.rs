@@ -158,6 +158,8 @@ impl Listeners {
         let (broker, broker_health) = broker.transpose()?.unzip();
         let entropy = Arc::clone(&context.local_api.host.entropy);
         let registry = Registry::new(metrics::METRIC_PREFIX);
+        let process = &context.local_api.node_reporter.process;
+        process.register(&registry, context.started_at);
         let connections = ListenerMetrics::default();
         registry.register(|registry| {
             context.metrics.register(registry);
@@ -228,7 +230,8 @@ fn serve_csi(
 ) -> Box<dyn Listener> {
     let host = &context.local_api.host;
     let (sockets, listener) = PodSockets::new(host, &options, shared, tasks, drain);
-    tasks.spawn("sockets of pods", sockets.clone().restore());
+    let restoring = sockets.clone();
+    tasks.spawn_supervised("sockets of pods", move || restoring.restore());
     let driver = CsiDriver {
         options,
         sockets,

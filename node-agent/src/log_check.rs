@@ -209,7 +209,11 @@ pub struct AuditLogChecker {
 }
 
 impl AuditLogChecker {
-    pub async fn run(self, mut pending_log_checks: PendingAuditLogChecks, stop: CancellationToken) {
+    pub async fn run(
+        &self,
+        pending_log_checks: &mut PendingAuditLogChecks,
+        stop: CancellationToken,
+    ) {
         let looking = async {
             while let Some(wanted) = pending_log_checks.0.recv().await {
                 tokio::time::sleep(CHECKPOINT_WAIT).await;

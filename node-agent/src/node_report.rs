@@ -12,6 +12,7 @@ use mintmark_identity::{
 use mintmark_proto::{
     mintmark::agent::v1 as pb, node_health::clock_problem, size_limits::GRPC_DEFAULT_BYTES_MAX,
 };
+use mintmark_runtime::process_health::ProcessHealth;
 use tokio::{
     sync::{mpsc, watch},
     time::{Duration, Instant},
@@ -28,6 +29,7 @@ const OVERSIZED_REPORTED_FOR: Duration = Duration::from_secs(300);
 #[derive(Clone, Debug)]
 pub struct NodeReporter {
     pub server_clock: ServerClock,
+    pub process: ProcessHealth,
     attestor_problem: Arc<RecentProblem>,
     storage_problem: watch::Receiver<Option<String>>,
     oversized_response: Arc<RecentProblem>,
@@ -46,8 +48,10 @@ impl NodeReporter {
         server_clock: ServerClock,
         attestor_problem: Arc<RecentProblem>,
         storage_problem: watch::Receiver<Option<String>>,
+        process: ProcessHealth,
     ) -> Self {
         Self {
+            process,
             server_clock,
             attestor_problem,
             storage_problem,
@@ -64,6 +68,8 @@ impl NodeReporter {
             attestor_problem: self.attestor_problem.description().unwrap_or_default(),
             storage_problem: self.storage_problem.borrow().clone().unwrap_or_default(),
             response_size_problem: self.oversized_response.description().unwrap_or_default(),
+            panic_problem: self.process.panics.describe_recent().unwrap_or_default(),
+            expiry_problem: self.process.expiries.of_files().join("; "),
         };
         health.sanitized()
     }
@@ -144,6 +150,7 @@ mod tests {
             ServerClock::new(clock.clone()),
             Arc::clone(&attestor),
             storage.subscribe(),
+            ProcessHealth::default(),
         );
         let ((outgoing, mut queue), mut sent) = (mpsc::channel(1), SentReport::default());
         let mut beat = |accepts_reports| {

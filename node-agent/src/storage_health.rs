@@ -88,7 +88,7 @@ impl StorageHealth {
     pub fn start(&self, tasks: &Tasks) {
         self.files.finish_loading();
         let (health, stop) = (self.clone(), tasks.cancellation_token());
-        tasks.spawn("storage", async move {
+        tasks.spawn_supervised("storage", move || async move {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}

@@ -23,6 +23,10 @@ pub enum NodeProblemKind {
     Storage,
     /// A Workload API response is too large for most clients.
     ResponseSize,
+    /// A task of the agent panicked recently.
+    Panic,
+    /// A configured certificate or token expires soon.
+    Expiry,
     /// Several agents use its identity.
     Cloned,
 }
@@ -66,6 +70,8 @@ impl NodeHealth {
             attestor_problem: sanitize(&self.attestor_problem),
             storage_problem: sanitize(&self.storage_problem),
             response_size_problem: sanitize(&self.response_size_problem),
+            panic_problem: sanitize(&self.panic_problem),
+            expiry_problem: sanitize(&self.expiry_problem),
         }
     }
 
@@ -81,6 +87,8 @@ impl NodeHealth {
             attestor_problem: redact(&self.attestor_problem, "a workload attestor failed"),
             storage_problem: redact(&self.storage_problem, "cannot save its state"),
             response_size_problem: redact(&self.response_size_problem, "a response is too large"),
+            panic_problem: redact(&self.panic_problem, "a task panicked"),
+            expiry_problem: redact(&self.expiry_problem, "a credential expires soon"),
         }
     }
 
@@ -93,6 +101,8 @@ impl NodeHealth {
             (NodeProblemKind::Attestor, &self.attestor_problem),
             (NodeProblemKind::Storage, &self.storage_problem),
             (NodeProblemKind::ResponseSize, &self.response_size_problem),
+            (NodeProblemKind::Panic, &self.panic_problem),
+            (NodeProblemKind::Expiry, &self.expiry_problem),
         ] {
             if !text.is_empty() {
                 problems.push((kind, format!("the agent reports {text:?}")));

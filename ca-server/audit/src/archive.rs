@@ -136,10 +136,12 @@ impl AuditLog {
 
     /// Starts archiving and releasing events. Call it after all sinks have started.
     pub fn start_archive(&self, host: &Host, consensus: Consensus, tasks: &Tasks) {
-        let job = Box::pin(ArchiveJob::new(host, consensus, self).run());
+        let job = Arc::new(ArchiveJob::new(host, consensus, self));
         let shutdown = tasks.cancellation_token();
-        tasks.spawn("audit archive", async move {
-            shutdown.run_until_cancelled(job).await;
+        tasks.spawn_supervised("audit archive", move || async move {
+            shutdown
+                .run_until_cancelled(Box::pin(job.restarted().run()))
+                .await;
         });
     }
 }

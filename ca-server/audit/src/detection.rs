@@ -85,7 +85,7 @@ enum DetectionError {
 }
 
 /// Runs the rules over the log while this server is the leader.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct DetectionJob {
     pub consensus: Consensus<State>,
     pub leaves: Arc<dyn CommittedLeaves>,

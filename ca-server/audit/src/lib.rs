@@ -87,7 +87,7 @@ impl AuditLog {
                 LEAVES_PER_SEGMENT,
             )
             .await?;
-            tasks.spawn("audit search", keeper.run(tasks.cancellation_token()));
+            keeper.start(tasks);
             Ok(Self {
                 leaves,
                 hashes,
@@ -102,22 +102,32 @@ impl AuditLog {
     }
 
     /// Starts exporting the log to a sink. With a `sink_coordinator`, the sink is shared with other servers.
+    /// After a panic, `new_sink` replaces the sink, which resumes from its stored position.
     pub fn start_sink(
         &self,
-        sink: Box<dyn AuditSink>,
+        new_sink: Arc<dyn Fn() -> Box<dyn AuditSink> + Send + Sync>,
         sink_coordinator: Option<Arc<dyn SinkCoordinator>>,
         host: &Host,
         metrics: &SinkMetrics,
         tasks: &Tasks,
     ) {
         let leaves = Arc::clone(&self.leaves);
-        let task = SinkTask::new(leaves, sink, Arc::clone(&host.entropy), metrics);
-        let mut task = task.with_problem_reporting(&self.sink_problems);
-        if let Some(relay) = sink_coordinator {
-            task = task.with_coordinator(relay);
-        }
-        self.delivery_progress.track_sink(&task);
-        tasks.spawn("audit sink", task.run(tasks.cancellation_token()));
+        let entropy = Arc::clone(&host.entropy);
+        let metrics = metrics.clone();
+        let problems = self.sink_problems.clone();
+        let shutdown = tasks.cancellation_token();
+        // The position outlives each run, so that no undelivered event is erased during the backoff.
+        let position = Arc::default();
+        self.delivery_progress.track(&position);
+        tasks.spawn_supervised("audit sink", move || {
+            let mut task = SinkTask::new(leaves, new_sink(), entropy, &metrics)
+                .with_problem_reporting(&problems)
+                .with_position(position);
+            if let Some(relay) = sink_coordinator {
+                task = task.with_coordinator(relay);
+            }
+            task.run(shutdown)
+        });
     }
 
     /// Starts erasing leaves that are past their retention period. Call it after all sinks have started.
@@ -129,12 +139,11 @@ impl AuditLog {
             disk: Arc::clone(&host.disk),
             folder: folder.to_owned(),
         };
-        let schedule = PeriodicSchedule::new(
-            retention::CHECK_INTERVAL,
-            LoopWaker::new(),
-            tasks.cancellation_token(),
-        );
-        tasks.spawn("audit retention", retention.run(consensus, schedule));
+        let stop = tasks.cancellation_token();
+        tasks.spawn_supervised("audit retention", move || {
+            let schedule = PeriodicSchedule::new(retention::CHECK_INTERVAL, LoopWaker::new(), stop);
+            retention.run(consensus, schedule)
+        });
     }
 
     /// Starts the task that replaces leaves lost on all servers with their hashes and reindexes them as lost.

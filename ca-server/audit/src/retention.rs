@@ -116,7 +116,7 @@ pub struct ErasureResult {
 }
 
 /// The retention job of one server.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct RetentionJob {
     pub(super) leaves: Arc<dyn CommittedLeaves>,
     pub(super) search: SearchIndex,

@@ -22,6 +22,7 @@ use mintmark_events::query::LeafQuery;
 use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_proto::mintmark::audit::v1::{Gap, GapKind, Leaf};
 use mintmark_runtime::disk::Disk;
+use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::LoopWaker;
 use mintmark_state::erased::stored_hash;
 use parking_lot::{Mutex, MutexGuard};
@@ -583,8 +584,19 @@ pub struct IndexUpdater {
 }
 
 impl IndexUpdater {
+    /// Runs as a supervised task until shutdown.
+    pub(super) fn start(mut self, tasks: &Tasks) {
+        let mut supervisor = tasks.supervisor("audit search");
+        let shutdown = tasks.cancellation_token();
+        let supervised =
+            async move { while supervisor.should_restart(Box::pin(self.follow())).await {} };
+        tasks.spawn("audit search", async move {
+            shutdown.run_until_cancelled(supervised).await;
+        });
+    }
+
     /// Runs until `shutdown`. Searches fail while the disk rejects writes.
-    pub async fn run(self, shutdown: CancellationToken) {
+    pub async fn run(mut self, shutdown: CancellationToken) {
         let _ = shutdown.run_until_cancelled(self.follow()).await;
     }
 
@@ -594,7 +606,7 @@ impl IndexUpdater {
         let _ = self.catch_up().await;
     }
 
-    async fn follow(mut self) {
+    async fn follow(&mut self) {
         let mut is_failing = false;
         loop {
             match self.catch_up().await {
@@ -730,7 +742,10 @@ impl IndexUpdater {
             let mut indexed = self.index.indexed();
             let count = u32::try_from(leaves.len()).unwrap_or(u32::MAX);
             if indexed.open.leaf_count().saturating_add(count) < self.index.leaves_per_segment {
-                indexed.open.append_leaves(leaves);
+                // A panic must not leave a half-indexed leaf behind. An empty segment is filled again.
+                let mut open = std::mem::take(&mut indexed.open);
+                open.append_leaves(leaves);
+                indexed.open = open;
                 None
             } else {
                 // Leave the open segment unchanged until the full segment has been stored. If the write fails, these

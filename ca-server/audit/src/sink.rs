@@ -272,11 +272,6 @@ impl DeliveryProgress {
         Self(Arc::new(Mutex::new(vec![Arc::clone(next)])))
     }
 
-    /// Adds a sink.
-    pub fn track_sink(&self, task: &SinkTask) {
-        self.track(&task.next);
-    }
-
     /// Adds a consumer that needs the leaves from `next` on.
     pub(crate) fn track(&self, next: &Arc<AtomicU64>) {
         self.0.lock().push(Arc::clone(next));
@@ -358,6 +353,11 @@ impl SinkTask {
     pub fn with_problem_reporting(self, problems: &SinkProblems) -> Self {
         let problems = problems.clone();
         Self { problems, ..self }
+    }
+
+    /// Stores the index of the first undelivered leaf in `next`.
+    pub(crate) fn with_position(self, next: Arc<AtomicU64>) -> Self {
+        Self { next, ..self }
     }
 
     /// Marks the sink as shared with the other servers.

@@ -39,17 +39,23 @@ const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn start_cosigning(host: &Host, consensus: Consensus, hashes: HashStore, tasks: &Tasks) {
-    let job = CosigningJob {
-        host: host.clone(),
-        consensus,
-        hashes,
-        asked: BTreeMap::new(),
-        last_round: None,
-        is_late: false,
-    };
-    let schedule =
-        PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), tasks.cancellation_token());
-    tasks.spawn("witnesses", job.run(schedule));
+    let host = host.clone();
+    let stop = tasks.cancellation_token();
+    tasks.spawn_supervised("witnesses", move || {
+        let job = CosigningJob {
+            host,
+            consensus,
+            hashes,
+            asked: BTreeMap::new(),
+            last_round: None,
+            is_late: false,
+        };
+        job.run(PeriodicSchedule::new(
+            CHECK_INTERVAL,
+            LoopWaker::new(),
+            stop,
+        ))
+    });
 }
 
 struct CosigningJob {

@@ -74,7 +74,7 @@ impl ScheduleError {
 }
 
 /// The job that creates a server's scheduled backups.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct BackupScheduler {
     pub source: BackupSource,
     pub audit_search: SearchIndex,

@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, RecordBundlePoll, command};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::task::Tasks;
 use mintmark_state::BUNDLE_POLLERS_MAX;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 /// Starts the task that records pollers, and returns its queue.
 pub(super) fn spawn_poll_recorder(
@@ -21,8 +21,10 @@ pub(super) fn spawn_poll_recorder(
     clock: Arc<dyn Clock>,
     tasks: &Tasks,
 ) -> mpsc::Sender<IpAddr> {
-    let (queue, mut polls) = mpsc::channel::<IpAddr>(BUNDLE_POLLERS_MAX);
-    let record = async move {
+    let (queue, receiver) = mpsc::channel::<IpAddr>(BUNDLE_POLLERS_MAX);
+    let shared = Arc::new(Mutex::new(receiver));
+    let record = move || async move {
+        let mut polls = shared.lock().await;
         while let Some(address) = polls.recv().await {
             let now = clock.now();
             if !consensus.read(|state| state.should_record_bundle_poll(address, now)) {
@@ -38,8 +40,8 @@ pub(super) fn spawn_poll_recorder(
         }
     };
     let cancellation = tasks.cancellation_token();
-    tasks.spawn("bundle pollers", async move {
-        cancellation.run_until_cancelled(record).await;
+    tasks.spawn_supervised("bundle pollers", move || async move {
+        cancellation.run_until_cancelled(record()).await;
     });
     queue
 }

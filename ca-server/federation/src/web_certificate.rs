@@ -238,14 +238,12 @@ pub fn spawn_web_certificate(
     } = options;
     let certificate = WebCertificate::new(files, public_hostname);
     let token = tasks.cancellation_token();
-    let following = follow_files(
-        host.clone(),
-        job_failures.clone(),
-        certificate.clone(),
-        job,
-        token,
-    );
-    tasks.spawn("web certificate", following);
+    let host = host.clone();
+    let failures = job_failures.clone();
+    let shared = certificate.clone();
+    tasks.spawn_supervised("web certificate", move || {
+        follow_files(host, failures, shared, job, token)
+    });
     certificate
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use mintmark_consensus::Consensus;
 use mintmark_identity::bundle::Bundle;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -29,13 +30,14 @@ use crate::settings::SignerName;
 use crate::signer::{PodCertificateSigner, PodIssuer};
 use crate::trust_bundles::TrustBundlePublisher;
 use crate::unassigned::delete_unassigned;
-use crate::{Watcher, run_while_leading};
+use crate::{Watcher, spawn_while_leading};
 
 /// Minimum interval between comparisons of the records. The interval is needed because every SVID issuance also changes
 /// the state.
 const CHECK_PAUSE: Duration = Duration::from_millis(200);
 
 /// Dependencies shared by the controllers of all clusters.
+#[derive(Clone)]
 pub struct Controllers {
     pub host: Host,
     pub consensus: Consensus,
@@ -86,12 +88,13 @@ impl Controllers {
     fn start(&self, name: &str, record: Option<&ConnectedCluster>) -> DropGuard {
         let token = self.tasks.cancellation_token().child_token();
         if let Some(record) = record.cloned() {
-            let consensus = self.consensus.clone();
-            let job = run_while_leading(consensus.clone(), token.clone(), async move || {
-                delete_unassigned(&consensus, &record).await;
-                std::future::pending::<()>().await;
+            let job = (self.consensus.clone(), record);
+            self.spawn("unassigned entries", &token, job, |(consensus, record)| {
+                Box::pin(async move {
+                    delete_unassigned(consensus, record).await;
+                    std::future::pending::<()>().await;
+                })
             });
-            self.tasks.spawn("unassigned entries", job);
         }
         let Some(cluster) = self.clusters.get(name) else {
             return token.drop_guard();
@@ -122,6 +125,17 @@ impl Controllers {
         token.drop_guard()
     }
 
+    fn spawn<J: Send + Sync + 'static>(
+        &self,
+        name: &'static str,
+        token: &CancellationToken,
+        job: J,
+        run: fn(&J) -> BoxFuture<'_, ()>,
+    ) {
+        let consensus = self.consensus.clone();
+        spawn_while_leading(&self.tasks, name, consensus, token.clone(), job, run);
+    }
+
     fn start_bundle_config_map(
         &self,
         cluster: &Cluster,
@@ -135,10 +149,14 @@ impl Controllers {
             config_map: ConfigMapPublisher::with_defaults(cluster.api.clone(), namespace),
             failures: failures.clone(),
         };
-        let (host, consensus) = (self.host.clone(), self.consensus.clone());
-        let metrics = self.metrics.clone();
-        let job = job::run(host, consensus, metrics, Arc::new(publisher), token.clone());
-        self.tasks.spawn("trust bundle in a connected cluster", job);
+        job::spawn(
+            &self.host,
+            &self.consensus,
+            &self.metrics,
+            Arc::new(publisher),
+            token.clone(),
+            &self.tasks,
+        );
     }
 
     fn start_custom_resources(
@@ -156,10 +174,9 @@ impl Controllers {
             cluster: cluster.name.clone(),
             settings: settings.clone(),
         };
-        let job = run_while_leading(self.consensus.clone(), token.clone(), async move || {
-            job.run().await
+        self.spawn("federations of custom resources", token, job, |job| {
+            Box::pin(job.run())
         });
-        self.tasks.spawn("federations of custom resources", job);
 
         let job = EntryReconciler {
             host: self.host.clone(),
@@ -169,10 +186,9 @@ impl Controllers {
             cluster: cluster.name.clone(),
             settings,
         };
-        let job = run_while_leading(self.consensus.clone(), token.clone(), async move || {
-            job.run().await
+        self.spawn("entries of custom resources", token, job, |job| {
+            Box::pin(job.run())
         });
-        self.tasks.spawn("entries of custom resources", job);
     }
 
     fn start_pod_certificates(
@@ -191,10 +207,7 @@ impl Controllers {
             cluster: cluster.name,
             name: signer.clone(),
         };
-        let job = run_while_leading(self.consensus.clone(), token.clone(), async move || {
-            job.run().await
-        });
-        self.tasks.spawn("pod certificates", job);
+        self.spawn("pod certificates", token, job, |job| Box::pin(job.run()));
 
         let job = TrustBundlePublisher {
             host: self.host.clone(),
@@ -203,10 +216,9 @@ impl Controllers {
             api: cluster.api,
             signer,
         };
-        let job = run_while_leading(self.consensus.clone(), token.clone(), async move || {
-            job.run().await
+        self.spawn("cluster trust bundles", token, job, |job| {
+            Box::pin(job.run())
         });
-        self.tasks.spawn("cluster trust bundles", job);
     }
 }
 

@@ -1,14 +1,33 @@
 //! Runs jobs only on the leader.
 
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
 use mintmark_consensus::{Consensus, RaftRole, RaftStatus};
+use mintmark_runtime::task::Tasks;
 use tokio_util::sync::CancellationToken;
 
-/// Starts `work` whenever this server becomes the leader, and cancels it when leadership is lost. `work` is not
-/// expected to return.
-pub async fn run_while_leading(
+/// Calls `run` whenever this server becomes the leader, and cancels it when leadership is lost. `run` is not expected
+/// to return, and is restarted if it panics.
+pub fn spawn_while_leading<J: Send + Sync + 'static>(
+    tasks: &Tasks,
+    name: &'static str,
     consensus: Consensus,
     token: CancellationToken,
-    mut work: impl AsyncFnMut(),
+    job: J,
+    run: fn(&J) -> BoxFuture<'_, ()>,
+) {
+    let shared = Arc::new(job);
+    tasks.spawn_supervised(name, move || {
+        run_while_leading(consensus, token, shared, run)
+    });
+}
+
+async fn run_while_leading<J>(
+    consensus: Consensus,
+    token: CancellationToken,
+    job: Arc<J>,
+    run: fn(&J) -> BoxFuture<'_, ()>,
 ) {
     let mut status = consensus.watch_roles();
     let leads = |status: &RaftStatus| status.role == RaftRole::Leader;
@@ -21,7 +40,7 @@ pub async fn run_while_leading(
         tokio::select! {
             () = token.cancelled() => return,
             should_continue = replaced => if !should_continue { return },
-            () = work() => {}
+            () = run(&job) => {}
         }
     }
 }

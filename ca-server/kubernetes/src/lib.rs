@@ -29,7 +29,7 @@ mod trust_bundles;
 mod unassigned;
 
 pub use self::controllers::Controllers;
-pub use self::leader_job::run_while_leading;
+pub use self::leader_job::spawn_while_leading;
 pub use self::object_stream::Watcher;
 pub use self::scheduled_pod::to_scheduled_pod;
 pub use self::signer::PodIssuer;

@@ -205,12 +205,6 @@ impl Keyring {
                 error = health.error,
                 "the credential check failed; retrying"
             );
-        } else if health.expires_soon && !before.expires_soon {
-            tracing::warn!(
-                service,
-                expiry = health.expiry,
-                "a credential must be replaced soon"
-            );
         }
         self.publish_credentials();
         checks.recorded.notify_one();

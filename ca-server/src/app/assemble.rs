@@ -23,10 +23,11 @@ use mintmark_federation::endpoint::{BundleEndpointServer, describe_endpoint};
 use mintmark_k8s::KubernetesClient;
 use mintmark_kubernetes::clusters::Clusters;
 use mintmark_kubernetes::publication::job::start_publication;
-use mintmark_kubernetes::{Controllers, PodIssuer, run_while_leading};
+use mintmark_kubernetes::{Controllers, PodIssuer, spawn_while_leading};
 use mintmark_pages::{PageAccess, StatusSources, approval_router, status_page_router};
 use mintmark_runtime::drain::{DrainWatch, drain};
 use mintmark_runtime::host::Host;
+use mintmark_runtime::process_health::ProcessHealth;
 use mintmark_runtime::readiness::Readiness;
 use mintmark_runtime::task::Tasks;
 use mintmark_signer::Vault;
@@ -50,6 +51,7 @@ use crate::cluster::other_epochs::watch_for_other_epochs;
 use crate::cluster::reconcile;
 use crate::cluster::surplus_servers::ServerPodReconciler;
 use crate::config::{Config, ListenConfig};
+use crate::expiries::configured_files;
 use crate::health::HealthReporter;
 use crate::openid::spawn_openid_listener;
 
@@ -164,10 +166,10 @@ async fn start_components(
             &config.attestation.k8s_psat,
         ),
     };
-    Ok(Components::start(resources, tasks, Tasks::new()))
+    Ok(Components::start(resources, tasks, tasks.sibling()))
 }
 
-fn start_audit_jobs(server: &Components, config: &Config, tasks: &Tasks) {
+fn start_audit_jobs(server: &Components, config: &Arc<Config>, tasks: &Tasks) {
     let consensus = || server.consensus.clone();
     checkpoint::start_signing_checkpoints(consensus(), server.signer.log_key.clone(), tasks);
     let hashes = server.audit.hashes().clone();
@@ -188,10 +190,14 @@ fn start_integrations(server: &Components, config: &Config, tasks: &Tasks) {
     {
         let api = KubernetesClient::new(host.clone(), settings.access.clone());
         let reconciler = ServerPodReconciler::new(server.guard.clone(), api, servers);
-        let job = run_while_leading(consensus.clone(), stop(), async move || {
-            reconciler.run().await
-        });
-        tasks.spawn("server pods", job);
+        spawn_while_leading(
+            tasks,
+            "server pods",
+            consensus.clone(),
+            stop(),
+            reconciler,
+            |job| Box::pin(job.run()),
+        );
     }
     let metrics = server.metrics.clone();
     let controllers = Controllers {
@@ -206,15 +212,17 @@ fn start_integrations(server: &Components, config: &Config, tasks: &Tasks) {
         failures: server.job_failures.clone(),
         tasks: tasks.clone(),
     };
-    tasks.spawn("Kubernetes controllers", controllers.run());
+    tasks.spawn_supervised("Kubernetes controllers", move || controllers.run());
     let refresher = server.bundle_refresher.clone();
-    tasks.spawn(
-        "bundles of others",
-        refresher.run(tasks.cancellation_token()),
-    );
-    let domains = config.federation.domains.clone();
-    let job = begin_configured_federations(host.clone(), consensus.clone(), stop(), domains);
-    tasks.spawn("configured federations", job);
+    let shutdown = tasks.cancellation_token();
+    tasks.spawn_supervised("bundles of others", move || refresher.run(shutdown));
+    tasks.spawn_supervised("configured federations", {
+        let host = host.clone();
+        let consensus = consensus.clone();
+        let token = stop();
+        let domains = config.federation.domains.clone();
+        move || begin_configured_federations(host, consensus, token, domains)
+    });
     if let Some(backup) = config.backup.clone() {
         let job = BackupScheduler {
             source: server.backup_source(),
@@ -224,7 +232,7 @@ fn start_integrations(server: &Components, config: &Config, tasks: &Tasks) {
             config: backup,
             data_dir: config.data_dir.clone(),
         };
-        tasks.spawn("backups", job.run());
+        tasks.spawn_supervised("backups", move || job.run());
     }
 }
 
@@ -244,9 +252,13 @@ fn start_cluster_jobs(
     let data_dir = config.data_dir.clone();
     let job = watch_upstream(rotation(), server.job_failures.clone(), data_dir, stop());
     tasks.spawn("upstream authority", job);
-    let host = server.host.clone();
-    let job = super::upstream::keep_credentials(host, Arc::clone(config), rotation(), stop());
-    tasks.spawn("upstream credentials", job);
+    tasks.spawn_supervised("upstream credentials", {
+        let host = server.host.clone();
+        let config = Arc::clone(config);
+        let rotation = rotation();
+        let token = stop();
+        move || super::upstream::keep_credentials(host, config, rotation, token)
+    });
     let job = PeerCredentialsJob {
         host: server.host.clone(),
         consensus: consensus(),
@@ -273,18 +285,31 @@ fn start_cluster_jobs(
     let allow_list = config.attestation.allow_list();
     let job = jobs::record_attestation(consensus(), prefix, allow_list, stop());
     tasks.spawn("attestation settings", job);
-    let job = jobs::log_config_drift(consensus(), Arc::clone(config), stop());
-    tasks.spawn("settings", job);
+    tasks.spawn_supervised("settings", {
+        let consensus = consensus();
+        let config = Arc::clone(config);
+        let token = stop();
+        move || jobs::log_config_drift(consensus, config, token)
+    });
     kek_fault
 }
 
 /// Starts the jobs that update the gauges and the health report.
-fn start_monitoring(server: &Components, config: &Config, tasks: &Tasks) {
+fn start_monitoring(server: &Components, config: &Arc<Config>, tasks: &Tasks) {
     let consensus = || server.consensus.clone();
     let stop = || server.serving.cancellation_token();
-    let (epochs, failures) = (server.other_epochs.clone(), server.job_failures.clone());
-    let job = watch_for_other_epochs(server.host.clone(), consensus(), epochs, failures, stop());
-    tasks.spawn("other epochs", job);
+    tasks.spawn_supervised("other epochs", {
+        let host = server.host.clone();
+        let consensus = consensus();
+        let epochs = server.other_epochs.clone();
+        let failures = server.job_failures.clone();
+        let token = stop();
+        move || watch_for_other_epochs(host, consensus, epochs, failures, token)
+    });
+    let process = ProcessHealth::new(tasks);
+    process.register(&server.metrics.registry(), server.host.clock.now());
+    let files = configured_files(config, &*server.host.disk);
+    process.expiries.watch_files(&server.host, files, tasks);
     let gauges = GaugeSampler {
         host: server.host.clone(),
         consensus: consensus(),
@@ -296,8 +321,10 @@ fn start_monitoring(server: &Components, config: &Config, tasks: &Tasks) {
         metrics: server.metrics.clone(),
         data_dir: config.data_dir.clone(),
     };
-    tasks.spawn("gauges", gauges.run(stop()));
+    let token = stop();
+    tasks.spawn_supervised("gauges", move || gauges.run(token));
     let health = HealthReporter {
+        process,
         host: server.host.clone(),
         consensus: consensus(),
         audit: server.audit.clone(),
@@ -308,7 +335,8 @@ fn start_monitoring(server: &Components, config: &Config, tasks: &Tasks) {
         data_dir: config.data_dir.clone(),
         work_queue: server.guard.admission.queue().clone(),
     };
-    tasks.spawn("health", health.run(stop()));
+    let token = stop();
+    tasks.spawn_supervised("health", move || health.run(token));
 }
 
 fn start_issuance_monitor(server: &Components, status: StatusReader, readiness: &Readiness) {
@@ -394,14 +422,14 @@ fn serve_clients(
         sign_in: config.sign_in.clone(),
         bundle_endpoint: endpoint.clone(),
     });
-    let pruning = prune_terminated_agents(
-        server.consensus.clone(),
-        services.agent.attestors.clone(),
-        Arc::clone(&host.clock),
-        server.job_failures.clone(),
-        serving.cancellation_token(),
-    );
-    serving.spawn("terminated agents", pruning);
+    serving.spawn_supervised("terminated agents", {
+        let consensus = server.consensus.clone();
+        let attestors = services.agent.attestors.clone();
+        let clock = Arc::clone(&host.clock);
+        let failures = server.job_failures.clone();
+        let token = serving.cancellation_token();
+        move || prune_terminated_agents(consensus, attestors, clock, failures, token)
+    });
     let status = services.cluster.status.clone();
     start_issuance_monitor(server, status.clone(), readiness);
     let pages = page_routes(server, status, &config.listen, readiness);

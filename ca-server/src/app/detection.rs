@@ -34,7 +34,12 @@ pub fn start_detection(server: &Components, folder: Option<&Path>, tasks: &Tasks
         rules,
         metrics: server.metrics.detection.clone(),
     };
-    let (waker, token) = (LoopWaker::new(), tasks.cancellation_token());
-    let schedule = PeriodicSchedule::new(DETECTION_PERIOD, waker, token);
-    tasks.spawn("detection", job.run(schedule));
+    let stop = tasks.cancellation_token();
+    tasks.spawn_supervised("detection", move || {
+        job.run(PeriodicSchedule::new(
+            DETECTION_PERIOD,
+            LoopWaker::new(),
+            stop,
+        ))
+    });
 }

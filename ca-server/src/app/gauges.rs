@@ -27,6 +27,7 @@ use crate::health::audit_disk_full_at;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The job that updates the gauges.
+#[derive(Clone)]
 pub struct GaugeSampler {
     pub host: Host,
     pub consensus: Consensus,

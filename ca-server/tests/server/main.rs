@@ -13,6 +13,7 @@ mod audit_web;
 mod bad_input;
 mod cluster;
 mod denials;
+mod expiry;
 mod fanout_model;
 mod fanout_resume;
 mod federation;

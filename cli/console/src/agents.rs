@@ -324,6 +324,8 @@ fn problem_labels(sight: &AgentSight) -> String {
         NodeProblemKind::Attestor => "stalled attestor",
         NodeProblemKind::Storage => "storage problem",
         NodeProblemKind::ResponseSize => "oversized response",
+        NodeProblemKind::Panic => "task panicked",
+        NodeProblemKind::Expiry => "expiring credential",
         NodeProblemKind::Cloned => "cloned",
     });
     Vec::from_iter(labels).join(", ")

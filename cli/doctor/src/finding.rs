@@ -32,6 +32,8 @@ const CLUSTER_FINDING_IDS: &[&str] = &[
     "node-attestors",
     "node-clocks",
     "node-clones",
+    "node-expiry",
+    "node-panics",
     "node-responses",
     "node-storage",
     "states",

@@ -8,6 +8,7 @@ use mintmark_runtime::{
     caller_log::CallerLogLimiter,
     disk::DiskLock,
     drain::DrainWatch,
+    process_health::ProcessHealth,
     rate::RateLimiter,
     readiness::Readiness,
     task::{Tasks, periodic::LoopWaker},
@@ -86,6 +87,7 @@ impl AgentContext {
                 opened.pinned_trust_domain_key.server_clock.clone(),
                 Arc::clone(&workload_attestors.recent_problem),
                 opened.storage.watch(),
+                ProcessHealth::new(tasks),
             ),
             host: host.clone(),
             cache: cache.clone(),
@@ -287,10 +289,12 @@ impl AgentContext {
             audit_log_checks: self.audit_log_checks.clone(),
             log_key: Mutex::default(),
         };
-        tasks.spawn(
-            "receipts",
-            lookup.run(pending_log_checks, tasks.cancellation_token()),
-        );
+        let checker = Arc::new(lookup);
+        let pending = Arc::new(Mutex::new(pending_log_checks));
+        let stop = tasks.cancellation_token();
+        tasks.spawn_supervised("receipts", move || async move {
+            checker.run(&mut *pending.lock().await, stop).await;
+        });
     }
 
     /// Presents the stored SVID to servers unless it has expired. Returns its version, or 0.

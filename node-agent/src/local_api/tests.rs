@@ -161,6 +161,7 @@ impl Scene {
                 crate::server_clock::ServerClock::new(Arc::clone(&host.clock)),
                 Arc::default(),
                 tokio::sync::watch::channel(None).1,
+                Default::default(),
             ),
             host,
             cache: cache.clone(),

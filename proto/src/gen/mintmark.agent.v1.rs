@@ -190,6 +190,12 @@ pub struct NodeHealth {
     /// a Workload API response exceeds the default limit of gRPC clients
     #[prost(string, tag = "4")]
     pub response_size_problem: ::prost::alloc::string::String,
+    /// a recent panic that the agent survived
+    #[prost(string, tag = "5")]
+    pub panic_problem: ::prost::alloc::string::String,
+    /// a configured certificate or token expires soon
+    #[prost(string, tag = "6")]
+    pub expiry_problem: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {

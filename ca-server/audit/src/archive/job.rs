@@ -48,6 +48,26 @@ impl ArchiveJob {
             audit.archive.store.as_ref().map_or(u64::MAX, |_| 0),
         ));
         audit.delivery_progress.track(&first_needed);
+        Self::with_position(host, consensus, audit, first_needed)
+    }
+
+    /// Returns a job that has made no progress, and holds back the same events as this one.
+    pub(super) fn restarted(&self) -> Self {
+        let first_needed = Arc::clone(&self.first_needed);
+        Self::with_position(
+            &self.host,
+            self.consensus.clone(),
+            &self.audit,
+            first_needed,
+        )
+    }
+
+    fn with_position(
+        host: &Host,
+        consensus: Consensus,
+        audit: &AuditLog,
+        first_needed: Arc<AtomicU64>,
+    ) -> Self {
         Self {
             host: host.clone(),
             consensus,

@@ -18,15 +18,15 @@ const SINK: &str = "/data/audit.jsonl";
 /// Starts a server that copies its log to a file.
 async fn start(machine: &MemoryHost) -> Server {
     let (server, host) = (Server::start(machine).await, machine.host());
-    let sink = FileSink::new(
-        Arc::clone(&host.disk),
-        Path::new(SINK),
-        SinkRecordFormatter::default(),
-    );
+    let disk = Arc::clone(&host.disk);
+    let new_sink = move || -> Box<dyn AuditSink> {
+        let view = SinkRecordFormatter::default();
+        Box::new(FileSink::new(Arc::clone(&disk), Path::new(SINK), view))
+    };
     let metrics = SinkMetrics::default();
     server
         .audit
-        .start_sink(Box::new(sink), None, &host, &metrics, &server.tasks);
+        .start_sink(Arc::new(new_sink), None, &host, &metrics, &server.tasks);
     server
 }
 

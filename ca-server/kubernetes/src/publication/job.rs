@@ -38,16 +38,26 @@ pub fn start_publication(
     tasks: &Tasks,
 ) {
     if let Some(config_map) = publication.config_map.clone() {
-        let publisher = ConfigMapPublisher::new(host.clone(), config_map);
-        let publishing = run(
-            host.clone(),
-            consensus.clone(),
-            metrics.clone(),
-            Arc::new(publisher),
-            tasks.cancellation_token(),
-        );
-        tasks.spawn("trust bundle in a ConfigMap", publishing);
+        let publisher = Arc::new(ConfigMapPublisher::new(host.clone(), config_map));
+        let token = tasks.cancellation_token();
+        spawn(host, consensus, metrics, publisher, token, tasks);
     }
+}
+
+pub(crate) fn spawn(
+    host: &Host,
+    consensus: &Consensus,
+    metrics: &PublicationMetrics,
+    publisher: Arc<dyn BundlePublisher>,
+    token: CancellationToken,
+    tasks: &Tasks,
+) {
+    let host = host.clone();
+    let consensus = consensus.clone();
+    let metrics = metrics.clone();
+    tasks.spawn_supervised("trust bundle in a ConfigMap", move || {
+        run(host, consensus, metrics, publisher, token)
+    });
 }
 
 /// Publishes the bundle until shutdown.

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use ca_server::config::Config;
+use ca_server::config::{Config, kubeconfigs};
 use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_identity::partner_bundle::parse_bundle;
 use mintmark_identity::pem::parse_certificates;
@@ -22,7 +22,6 @@ use node_agent::attestation::x509pop::X509PopAttestor;
 use node_agent::config::AttestationEvidence;
 use serde_json::Value;
 
-use super::kubeconfigs;
 use super::named_files::{Content, collect};
 
 /// `file` is the content and path of the configuration.

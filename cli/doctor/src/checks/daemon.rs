@@ -42,3 +42,15 @@ pub fn failed_request_finding(failure: &Failure, restart: &str) -> Finding {
     let what = format!("it is not responding: {reason}");
     Finding::new("running", Severity::Critical, what).fix(restart)
 }
+
+pub(super) fn with_panic_advice(finding: Finding) -> Finding {
+    finding
+        .with_reason("this is a bug in Mintmark; the daemon keeps running, and restarts the task or fails only that request")
+        .fix("report the lines with `panic` in the daemon's log; if they recur, remove the task's feature from the configuration")
+}
+
+pub(super) fn with_expiry_advice(finding: Finding) -> Finding {
+    finding
+        .with_reason("connections, attestations or sign-ins that depend on it may fail after that time")
+        .fix("replace it, as `mintmark help runbooks/expiry` describes; the warning ends without a restart")
+}

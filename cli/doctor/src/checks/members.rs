@@ -6,6 +6,7 @@
 use mintmark_proto::issuance::{IssuanceBlocker, is_disk_full};
 use mintmark_proto::mintmark::cluster::v1::{Health, Member, Status, Trouble};
 
+use super::daemon::{with_expiry_advice, with_panic_advice};
 use super::{audit_disk, credentials, issuance, kek_copies, replication};
 use crate::finding::{Finding, KEK_LOCATION_HINT, Severity};
 
@@ -164,6 +165,8 @@ pub fn failed_job_finding(trouble: &Trouble) -> Finding {
     }
     let what = trouble.what.as_str();
     let (id, severity, why, fix) = match trouble.id.as_str() {
+        "panic" => return with_panic_advice(Finding::new("panics", Severity::Warning, what)),
+        "expiry" => return with_expiry_advice(Finding::new("expiry", Severity::Warning, what)),
         "audit-sink" => (
             "audit sinks",
             Severity::Warning,

@@ -13,6 +13,7 @@ use mintmark_proto::mintmark::cluster::v1::{AgentSight, FindAgentsRequest};
 use mintmark_proto::node_health::NodeProblemKind;
 use tonic::transport::Channel;
 
+use super::daemon::{with_expiry_advice, with_panic_advice};
 use crate::finding::{Finding, Severity};
 
 pub const ATTESTOR_OUTAGE_EFFECT: &str =
@@ -78,6 +79,8 @@ pub fn finding(kind: NodeProblemKind, what: String) -> Finding {
         NodeProblemKind::ResponseSize => Finding::new("node-responses", Severity::Warning, what)
             .with_reason("a client with the default limit rejects the whole response, and gets no SVIDs")
             .fix("narrow the selectors so that the workload matches fewer entries, or raise the client's receive limit"),
+        NodeProblemKind::Panic => with_panic_advice(Finding::new("node-panics", Severity::Warning, what)),
+        NodeProblemKind::Expiry => with_expiry_advice(Finding::new("node-expiry", Severity::Warning, what)),
         NodeProblemKind::Cloned => Finding::new("node-clones", Severity::Warning, what)
             .with_reason("each renewal by one copy locks the others out, so their workloads lose their SVIDs")
             .fix("stop the agent on each copy, and join it as a new node: see `mintmark help runbooks/node-problems`"),

@@ -310,7 +310,7 @@ async fn a_refused_leaf_is_missing_until_it_is_replaced_also_while_the_log_does_
     let sink = Box::new(sink(&disk, &picky, &replaced));
     let task = SinkTask::new(leaves, sink, entropy, &metrics);
     let (lag, delivered, tasks) = (task.lag.clone(), DeliveryProgress::default(), Tasks::new());
-    delivered.track_sink(&task);
+    delivered.track(&task.next);
     tasks.spawn("sink", task.run(tasks.cancellation_token()));
     tokio::time::sleep(ALMOST_AN_HOUR).await;
     assert_eq!((lag.get(), delivered.first_undelivered()), (1, 3));
