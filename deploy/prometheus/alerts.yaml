@@ -11,16 +11,37 @@ groups:
           summary: "{{ $labels.instance }} ({{ $labels.job }}) is unreachable"
           description: "Check its log, and run `mintmark doctor` on that host to find the cause."
 
-      # Each restart resets the timers of the other rules. A restart between two scrapes shows only as a counter reset.
+      # Each restart resets the timers of the other rules. A daemon that exits quickly is rarely scraped, and one
+      # before 0.7 exports no start time.
       - alert: MintmarkCrashLooping
         expr: |
           resets(up{job=~"mintmark.*"}[30m]) > 3
+            or changes(mintmark_start_timestamp_seconds[30m]) > 3
+            or changes(mintmark_agent_start_timestamp_seconds[30m]) > 3
             or resets(mintmark_raft_log_syncs_total[30m]) > 3
             or resets(mintmark_agent_workload_api_connections_accepted_total[30m]) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} ({{ $labels.job }}) restarted or became unreachable {{ $value }} times in 30 minutes"
           description: "Its log shows why it exits. Revert any recent change of its configuration or package. If it did not restart, check the network."
+
+      # A series starts with its first panic, which increase() would miss.
+      - alert: MintmarkTaskPanicked
+        expr: |
+          mintmark_task_panics_total unless mintmark_task_panics_total == mintmark_task_panics_total offset 1h
+            or mintmark_agent_task_panics_total unless mintmark_agent_task_panics_total == mintmark_agent_task_panics_total offset 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The task `{{ $labels.task }}` panicked on {{ $labels.instance }}, which keeps running"
+          description: "This is a bug: report the lines with `panic` in its log. If they recur, remove the task's feature from the configuration."
+
+      - alert: MintmarkCredentialExpiring
+        expr: mintmark_expiring_credentials > 0 or mintmark_agent_expiring_credentials > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A credential of {{ $labels.instance }} expires soon or has expired: {{ $labels.setting }}"
+          description: "`mintmark doctor` shows which one, and when. Replace it: `mintmark help runbooks/expiry`."
 
       # Unlike the counter of leader changes, the term survives a restart. A rolling restart needs at most one election per server.
       - alert: MintmarkLeaderUnstable

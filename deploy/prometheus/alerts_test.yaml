@@ -377,9 +377,12 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="mintmark-rarely-up"}', values: '1 0x4 1 0x4 1 0x4 1 0x4'}
-      - {series: 'mintmark_raft_log_syncs_total{job="mintmark-server"}', values: '9 3 5 2 7 4 3x14'}
+      - {series: 'mintmark_start_timestamp_seconds{job="mintmark-server"}', values: '0+60x4 240x15'}
       - {series: 'mintmark_raft_term{job="mintmark-server"}', values: '1+12x20'}
-      - {series: 'mintmark_agent_workload_api_connections_accepted_total{job="mintmark-agent"}', values: '9 3 5 2 7 4 3x14'}
+      - {series: 'mintmark_agent_start_timestamp_seconds{job="mintmark-agent"}', values: '0+60x4 240x15'}
+      - {series: 'mintmark_start_timestamp_seconds{job="mintmark-upgraded"}', values: '0x9 _ 600 600 _ 780x6'}
+      - {series: 'mintmark_raft_log_syncs_total{job="mintmark-old", instance="a"}', values: '9 3 5 2 7 4 3x14'}
+      - {series: 'mintmark_agent_workload_api_connections_accepted_total{job="mintmark-old"}', values: '9 3 5 2 7 4 3x14'}
       - {series: 'up{job="mintmark-upgraded"}', values: '1x9 0 1 1 0 1x6'}
       - {series: 'mintmark_raft_term{job="mintmark-upgraded"}', values: '1x9 2+1x5 7x4'}
     promql_expr_test:
@@ -389,7 +392,27 @@ tests:
           - {labels: '{alertname="MintmarkCrashLooping", job="mintmark-rarely-up"}', value: 1}
           - {labels: '{alertname="MintmarkCrashLooping", job="mintmark-server"}', value: 1}
           - {labels: '{alertname="MintmarkCrashLooping", job="mintmark-agent"}', value: 1}
+          - {labels: '{alertname="MintmarkCrashLooping", job="mintmark-old"}', value: 2}
           - {labels: '{alertname="MintmarkLeaderUnstable", job="mintmark-server"}', value: 1}
+
+  - name: a panic is reported for an hour, and a credential until it is replaced
+    interval: 1m
+    input_series:
+      - {series: 'mintmark_task_panics_total{instance="once"}', values: '1x70'}
+      - {series: 'mintmark_agent_task_panics_total{instance="again"}', values: '1x30 2x39'}
+      - {series: 'mintmark_expiring_credentials{instance="kept"}', values: '1x70'}
+      - {series: 'mintmark_agent_expiring_credentials{instance="replaced"}', values: '1x20 stale'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="MintmarkTaskPanicked"}', value: 2}
+          - {labels: '{alertname="MintmarkCredentialExpiring"}', value: 2}
+      - expr: count by (instance) (ALERTS)
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{instance="again"}', value: 1}
+          - {labels: '{instance="kept"}', value: 1}
 
   - name: daemons that are down, sealed, wrong or expired are named
     interval: 1m

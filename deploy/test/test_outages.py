@@ -18,6 +18,7 @@ from test_monitoring import RULES, Prometheus
 # The length of a rule's minute, in seconds.
 MINUTE = 6
 CLONE_NEWNET = 0x40000000
+FAKETIME = "/usr/lib/*/faketime/libfaketimeMT.so.1"
 SERVERS = ["server-1", "server-2", "server-3"]
 # Each daemon runs in its own group, by which the firewall recognises its packets.
 GROUPS = {name: 61000 + index for index, name in enumerate([*SERVERS, "a", "b"])}
@@ -161,8 +162,20 @@ class Outages(unittest.TestCase):
         self.start("server-1")
         self.expect("QuorumLost server-1", "Down server-2", "Down server-3", "AgentDisconnected a", "AgentDisconnected b")
 
+    def test_a_ca_file_that_expires_in_three_weeks(self):
+        certificate = self.site.folder / "ca.pem"
+        create = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=ca", "-days", "365",
+                  "-keyout", self.site.folder / "ca.key", "-out", certificate]
+        [library] = glob.glob(FAKETIME)
+        run("env", f"LD_PRELOAD={library}", "FAKETIME=-344d", *create)
+        self.stop("server-3", "a")
+        self.start("server-3", "a", SSL_CERT_FILE=str(certificate))
+        self.expect("CredentialExpiring server-3", "CredentialExpiring a")
+        run(*create)
+        self.expect_recovery()
+
     def test_a_wrong_clock(self):
-        [library] = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+        [library] = glob.glob(FAKETIME)
         self.stop("server-3")
         self.start("server-3", LD_PRELOAD=library, FAKETIME="+30", FAKETIME_DONT_FAKE_MONOTONIC="1")
         self.expect("ClockWrong server-3")
