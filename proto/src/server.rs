@@ -1,13 +1,14 @@
 //! The code that all generated gRPC servers share. `examples/regenerate/services.rs` generates their routing tables.
 
 use std::convert::Infallible;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::Codec;
+use tonic::codec::{BufferSettings, Codec};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::Grpc;
@@ -165,9 +166,31 @@ where
     Out: Stream<Item = Result<Item, Status>> + Send + 'static,
     Item: Message + 'static,
 {
-    let mut grpc = server.grpc(ProstCodec::<Item, In>::default());
+    let mut grpc = server.grpc(GrowingCodec::<Item, In>(PhantomData));
     let method = BoundMethod(Arc::clone(&server.service), method);
     Box::pin(async move { Ok(grpc.streaming(method, request).await) })
+}
+
+/// Starts with small buffers. tonic's take 16 KiB for each open call, and a whole fleet may be waiting to attest.
+struct GrowingCodec<Out, In>(PhantomData<(Out, In)>);
+
+const INITIAL_BUFFER_BYTES: usize = 256;
+/// Ready messages are sent together up to this size, which is tonic's default.
+const BATCH_BYTES: usize = 32 * 1024;
+
+impl<Out: Message + 'static, In: Message + Default + 'static> Codec for GrowingCodec<Out, In> {
+    type Encode = Out;
+    type Decode = In;
+    type Encoder = <ProstCodec<Out, In> as Codec>::Encoder;
+    type Decoder = <ProstCodec<Out, In> as Codec>::Decoder;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstCodec::<Out, In>::raw_encoder(BufferSettings::new(INITIAL_BUFFER_BYTES, BATCH_BYTES))
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstCodec::<Out, In>::raw_decoder(BufferSettings::new(INITIAL_BUFFER_BYTES, BATCH_BYTES))
+    }
 }
 
 /// Wraps a method and its receiver as a [`Service`], which tonic accepts for all streaming modes.

@@ -23,6 +23,7 @@ pub mod stream_caller;
 mod unconfirmed_role;
 pub mod unrecorded_agent_svid;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -66,7 +67,8 @@ pub struct RequestGuard {
     pub consensus: Consensus,
     /// Collects which bundles agents have acknowledged.
     pub acknowledgements: AcknowledgementQueue,
-    pub metrics: Metrics,
+    /// Shared, because every stream and attestation holds a clone of the guard.
+    pub metrics: Arc<Metrics>,
     /// Evaluates the site's policy.
     policy_evaluator: PolicyEvaluator,
     denials: DenialRecorder,
@@ -96,7 +98,7 @@ impl RequestGuard {
             host,
             consensus,
             acknowledgements,
-            metrics,
+            metrics: Arc::new(metrics),
             policy_evaluator,
             denials,
             admission,

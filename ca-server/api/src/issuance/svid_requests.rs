@@ -91,7 +91,7 @@ impl RequestedEntry<'_> {
 #[derive(Debug, Clone)]
 pub struct SvidRequestHandler {
     issuer: Arc<SvidIssuer>,
-    metrics: Metrics,
+    metrics: Arc<Metrics>,
     admission: Admission,
     limits: RequestLimits,
     /// Certificates, by agent.
@@ -113,7 +113,7 @@ impl SvidRequestHandler {
         let per_agent = |base_rate| Arc::new(RateLimiter::new(per_agent_rate(base_rate)));
         Self {
             issuer,
-            metrics,
+            metrics: Arc::new(metrics),
             admission,
             limits,
             certificates: per_agent(limits.x509_svids_per_second),

@@ -318,6 +318,8 @@ impl IntentBatcher {
             });
             waiting.push((part, sent.map(|()| result)));
         }
+        // The empty queue would keep its allocation until the commit.
+        drop(prepared);
         let mut outcomes = Vec::new();
         for (part, result) in waiting {
             let result = match result {
