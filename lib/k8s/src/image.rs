@@ -18,6 +18,12 @@ enum Version<'a> {
 }
 
 impl<'a> ImageReference<'a> {
+    pub(crate) fn is_tag_in_repository_of(&self, other: &Self) -> bool {
+        matches!(self.version, Version::Tag(_))
+            && self.registry == other.registry
+            && self.path == other.path
+    }
+
     pub(crate) fn parse(text: &'a str) -> Self {
         let (tagged, digest) = text
             .split_once('@')

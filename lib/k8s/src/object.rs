@@ -42,6 +42,8 @@ api_objects! {
         /// Distinguishes an object from a recreated object with the same name.
         pub uid: String,
         pub resource_version: String,
+        /// Starts at 1, and counts changes of the spec and the deletion. Pods have 0 before Kubernetes 1.33.
+        pub generation: i64,
         pub labels: BTreeMap<String, String>,
         pub annotations: Annotations,
         pub owner_references: Vec<OwnerReference>,

@@ -133,6 +133,12 @@ impl Pod {
         self.is_active() && self.metadata.deletion_timestamp.is_none()
     }
 
+    /// Returns true if the spec is known not to have changed, so that every container was started from it.
+    pub(crate) fn has_original_spec(&self) -> bool {
+        let is_deleted = self.metadata.deletion_timestamp.is_some();
+        self.metadata.generation == if is_deleted { 2 } else { 1 }
+    }
+
     pub fn has_terminated(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
     }

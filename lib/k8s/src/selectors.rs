@@ -36,11 +36,16 @@ impl HasImage for ContainerStatus {
 }
 
 impl ContainerStatus {
-    fn reports_image(&self, image: &str) -> bool {
-        let wanted = ImageReference::parse(image);
+    fn reported_images(&self) -> impl Iterator<Item = ImageReference<'_>> {
         self.image_references()
             .into_iter()
-            .any(|reported| !reported.is_empty() && ImageReference::parse(reported) == wanted)
+            .filter(|text| !text.is_empty())
+            .map(ImageReference::parse)
+    }
+
+    fn reports_image(&self, image: &str) -> bool {
+        self.reported_images()
+            .any(|reported| reported == ImageReference::parse(image))
     }
 }
 
@@ -64,8 +69,8 @@ impl Pod {
         found
     }
 
-    /// Returns a container's image as the spec names it, if the runtime reports the same image in another spelling. The
-    /// spec alone is no evidence, because it can change while the old image still runs.
+    /// Returns a container's image as the spec names it, if the runtime reports the same image under another name. An
+    /// edited spec is no evidence, because the old image may still run.
     fn spec_spelling(&self, status: &ContainerStatus) -> Option<&str> {
         let mut containers = self
             .spec
@@ -76,12 +81,17 @@ impl Pod {
             .find(|one| one.name == status.name)?
             .image
             .as_str();
-        (status.reports_image(image) && !status.image_references().contains(&image))
-            .then_some(image)
+        // A pod from before Kubernetes 1.33 reaches generation 1 with its first edit, so the repository must match too.
+        let is_other_tag = self.has_original_spec()
+            && status
+                .reported_images()
+                .any(|reported| ImageReference::parse(image).is_tag_in_repository_of(&reported));
+        let is_running = is_other_tag || status.reports_image(image);
+        (is_running && !status.image_references().contains(&image)).then_some(image)
     }
 
     /// Returns the pod-level selectors of a pod whose containers may not have started. Images come from the spec, except
-    /// that a container that has started from another image contributes none.
+    /// that a container that may have started from another image contributes none.
     pub fn spec_selectors(&self) -> SelectorValues {
         let regular = self.without_replaced_images(&self.spec.containers);
         let init = self.without_replaced_images(&self.spec.init_containers);
@@ -91,12 +101,12 @@ impl Pod {
     fn without_replaced_images(&self, containers: &[Container]) -> Vec<Container> {
         let mut checked = containers.to_vec();
         for Container { name, image, .. } in &mut checked {
-            let runs_other_image = self.status.containers().any(|status| {
+            let reports_other_image = self.status.containers().any(|status| {
                 status.name == *name
                     && !status.container_id.is_empty()
                     && !status.reports_image(image)
             });
-            if runs_other_image {
+            if reports_other_image && !self.has_original_spec() {
                 image.clear();
             }
         }
@@ -160,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_spec_of_a_started_container_matches_only_as_a_spelling_of_the_running_image() {
+    fn a_spec_that_may_have_changed_matches_only_as_a_spelling_of_the_running_image() {
         // Each row has the spellings of one image.
         let images: [&[&str]; 11] = [
             &[
@@ -190,6 +200,29 @@ mod tests {
                 for spec in images.concat() {
                     assert_spec_matches(spec, running, spellings.contains(&spec));
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn another_tag_of_the_running_image_matches_only_while_the_spec_is_unchanged() {
+        let deleted = Some("2026-12-21T09:00:00Z");
+        for (generation, deletion, expected) in [
+            (0, None, false),
+            (1, None, true),
+            (2, None, false),
+            (2, deleted, true),
+            (3, deleted, false),
+        ] {
+            let pod: Pod = serde_json::from_value(json!({
+                "metadata": {"generation": generation, "deletionTimestamp": deletion},
+                "spec": {"containers": [{"name": "web", "image": "web:1"}]},
+                "status": {"containerStatuses": [{"name": "web", "image": "web:1-rc2", "containerID": "containerd://a"}]},
+            }))
+            .unwrap();
+            for found in [pod.selectors(None), pod.spec_selectors()] {
+                let matches = found.contains(&("pod-image", "web:1".to_owned()));
+                assert_eq!(matches, expected, "{:?}", pod.metadata);
             }
         }
     }
