@@ -632,7 +632,7 @@ mod tests {
         for (open, mode) in [(&directory, 0o2775), (&directory, 0o1777), (&above, 0o775)] {
             allow(open, mode);
             let refused = attempt().unwrap_err().to_string();
-            let mend = format!("chmod go-w {}", open.display());
+            let mend = format!("chmod go-w {}", quote_path(open));
             assert!(
                 refused.contains("MM-3436") && refused.contains(&mend),
                 "{refused}"

@@ -213,7 +213,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_stale_pid_file_is_refused_unless_its_process_was_verified_before() {
-        let file = tempfile::NamedTempFile::new().unwrap();
+        // Root distrusts a PID file in a subdirectory of /tmp, which TMPDIR may be.
+        let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
         std::fs::write(&file, "1").unwrap();
         assert!(
             notify(file.path())
@@ -246,7 +247,10 @@ mod tests {
         let before = Instant::now().checked_sub(Duration::from_secs(1));
         for (first_files_at, expected) in [(before, Signal::SIGTERM), (None, Signal::SIGKILL)] {
             let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-            let (file, pid) = (tempfile::NamedTempFile::new().unwrap(), child.id().unwrap());
+            let (file, pid) = (
+                tempfile::NamedTempFile::new_in("/tmp").unwrap(),
+                child.id().unwrap(),
+            );
             std::fs::write(&file, pid.to_string()).unwrap();
             let history = ReloadHistory::default();
             history.first_files_at.set(first_files_at);

@@ -179,6 +179,6 @@ mod tests {
         disk.write_atomic(&keys.join("kek"), b"secret", 0o644)
             .unwrap();
         let kek = keys.join("kek");
-        assert_eq!(found().fix, format!("chmod go-rwx {}", kek.display()));
+        assert_eq!(found().fix, format!("chmod go-rwx {}", quote_path(&kek)));
     }
 }

@@ -37,7 +37,7 @@ fn advice(program: &str, kind: ErrorKind, disk: &dyn Disk) -> String {
         return fault;
     }
     match (kind, has_path) {
-        (NotFound, _) if program.contains(' ') => {
+        (NotFound, _) if program.contains(' ') && !disk.is_file(Path::new(program)) => {
             format!("remove the quotation marks around the command: {program}")
         }
         (ArgumentListTooLong, _) => {
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn a_script_as_windows_saves_it_is_told_from_one_without_interpreter() {
         let folder = tempfile::tempdir().unwrap();
-        let script = folder.path().join("run.sh");
+        let script = folder.path().join("my script.sh");
         for (text, says) in [
             ("#!/bin/sh\r\ntrue\r\n", "Windows line endings: sed -i"),
             ("\u{feff}#!/bin/sh\ntrue\n", "byte order mark"),

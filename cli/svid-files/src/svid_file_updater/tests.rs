@@ -33,7 +33,7 @@ impl Export {
     /// Exports the default identity while `test` runs. `on_renew` runs in the export directory.
     async fn during(&self, on_renew: Option<&str>, test: impl Future<Output = ()>) {
         let command =
-            |line: &str| ReloadAction::Command(format!("cd $MINTMARK_EXPORT_DIR && {line}"));
+            |line: &str| ReloadAction::Command(format!("cd \"$MINTMARK_EXPORT_DIR\" && {line}"));
         self.with_action(on_renew.map(command), test).await;
     }
 
@@ -232,7 +232,8 @@ async fn a_service_that_starts_with_the_files_of_an_init_container_is_not_signal
     let export = Export::new();
     let written = async { drop(export.changed("svid.pem", "").await) };
     export.during(None, written).await;
-    let pid_file = tempfile::NamedTempFile::new().unwrap();
+    // Root distrusts a PID file in a subdirectory of /tmp, which TMPDIR may be.
+    let pid_file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
     let action = ReloadAction::Signal {
         signal: Signal::SIGKILL,
         pid_file: pid_file.path().to_owned(),
@@ -264,7 +265,7 @@ async fn a_withdrawal_reaches_a_service_that_ignores_signals_during_a_reload() {
     let script =
         "load() { trap '' USR2; cp svid.key next; mv next loaded; sleep 1; trap load USR2; }
         trap load USR2; sleep 0.1; echo $$ >$0; echo >ready; while :; do sleep 0.05; done";
-    let pid_file = tempfile::NamedTempFile::new().unwrap();
+    let pid_file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
     let _service = tokio::process::Command::new("sh")
         .args(["-c", script])
         .arg(pid_file.path())
