@@ -49,6 +49,10 @@ runs_until() {
   answers grep "$3" "$2/log" || { tail "$2/log"; return 1; }
   kill "$!" 2>/dev/null || true
 }
+agent_pod() { kubectl -n mintmark get pods -l app.kubernetes.io/component=agent -o "jsonpath={.items[0].$1}"; }
+# The ID of a pod's first container. Arguments: its namespace and name.
+container_of() { kubectl -n "$1" get pod "$2" -o jsonpath='{.status.containerStatuses[0].containerID}' | sed 's|.*/||'; }
+pid_of() { ctr -n k8s.io tasks list | awk -v id="$(container_of "$@")" '$1 == id {print $2}'; }
 volume_of() { echo "$folder/$(kubectl -n mintmark get pvc "data-ca-server-$1" -o jsonpath='{.spec.volumeName}')"; }
 # Restarts the servers with these ordinals on empty volumes. A running server would recreate its socket during `rm -r`, so the
 # cordon keeps the new pods waiting.

@@ -56,7 +56,9 @@ SCENARIOS = [
              environment={"PATH": os.pathsep.join(filter(None, [os.environ.get("POD_CERTIFICATES_BIN"), os.environ["PATH"]]))}),
     # After `istio`, an old root authority stays for an hour, so `mtls` could not end.
     Scenario("features", ["csi", "strangers", "restart", "rotation", "mtls", "resources", "scale", "tokens", "other-clusters", "istio"]),
-    Scenario("installations", ["reinstall", "spire-agent", "guide"]),
+    Scenario("installations", ["reinstall", "spire-agent", "guide", "trust-domain"]),
+    Scenario("ipv6", ["csi", "network", "outages"], environment={"IP_FAMILIES": "ipv6"}),
+    Scenario("dual-stack", ["network", "file-modes", "zones", "subchart"], environment={"IP_FAMILIES": "dual"}),
     Scenario("clusters", [], "kubernetes/clusters.sh"),
     Scenario("lifecycle", os.environ.get("EVENTS", "").split(), "kubernetes/lifecycle.sh"),
 ]

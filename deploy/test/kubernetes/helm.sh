@@ -31,8 +31,6 @@ trap '[ $? = 0 ] || explain' EXIT
 values() { printf '%s\n' 'trustDomain: example.org' 'image: localhost/mintmark:test' "$@" >"$folder/values.yaml"; }
 release=(--namespace mintmark --timeout 10m -f "$folder/values.yaml")
 has_identity() { kubectl -n mintmark logs ca-check | grep spiffe://example.org/ns/mintmark/sa/default; }
-# Runs a command that must fail with the message in the first argument.
-fails_with() { ! "${@:2}" >"$folder/failure" 2>&1 && grep "$1" "$folder/failure"; }
 restart_server() {
   kubectl -n mintmark delete pod ca-server-0
   answers kubectl -n mintmark get pod ca-server-0

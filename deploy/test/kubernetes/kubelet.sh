@@ -1,4 +1,5 @@
-# Configures containerd, the kubelet and kube-proxy for the node $node at $node_address, in the caller's namespaces.
+# Configures containerd, the kubelet and kube-proxy for the node $node in the caller's namespaces. $node_addresses and
+# $pod_network have one comma-separated item for each IP family.
 # The node's files are in $node_folder, and the cluster's in $folder.
 mkdir -p /var/lib/kubelet
 mount --make-rshared /
@@ -10,9 +11,14 @@ for setting in vm/overcommit_memory=1 kernel/panic=10 kernel/panic_on_oops=1; do
 done
 
 mkdir -p "$node_folder/networks.d"
+ranges='' routes=''
+for network in ${pod_network/,/ }; do
+  ranges+=",[{\"subnet\": \"$network\"}]"
+  if [[ $network = *:* ]]; then routes+=',{"dst": "::/0"}'; else routes+=',{"dst": "0.0.0.0/0"}'; fi
+done
 cat >"$node_folder/networks.d/pods.conflist" <<END
 {"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "ptp", "ipam":
-  {"type": "host-local", "subnet": "${pod_network:-10.99.1.0/24}", "routes": [{"dst": "0.0.0.0/0"}]}}]}
+  {"type": "host-local", "ranges": [${ranges#,}], "routes": [${routes#,}]}}]}
 END
 cat >"$node_folder/containerd.toml" <<END
 version = 2
@@ -30,10 +36,11 @@ END
 cat >"$node_folder/kubelet.yaml" <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
-address: $node_address
-tlsCertFile: $folder/serving.crt
-tlsPrivateKeyFile: $folder/serving.key
-authentication: {x509: {clientCAFile: $folder/ca.crt}}
+address: "${node_addresses%,*}"
+tlsCertFile: $folder/kubelet.crt
+tlsPrivateKeyFile: $folder/kubelet.key
+# By default, an outage of the API server would take two minutes to affect the agents.
+authentication: {x509: {clientCAFile: $folder/ca.crt}, webhook: {cacheTTL: 5s}}
 containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
 volumePluginDir: $node_folder/plugins
 cgroupDriver: cgroupfs
@@ -41,7 +48,7 @@ cgroupRoot: /$cgroup
 failCgroupV1: false
 makeIPTablesUtilChains: false
 resolvConf: ""
-clusterDNS: [10.99.0.1]
+clusterDNS: ["$api_address"]
 clusterDomain: cluster.local
 localStorageCapacityIsolation: false
 evictionHard: {memory.available: 1Mi}
@@ -61,6 +68,8 @@ answers() {
     sleep 1
   done
 }
+# Runs a command that must fail with the message in the first argument.
+fails_with() { ! "${@:2}" >"$folder/failure" 2>&1 && grep "$1" "$folder/failure"; }
 
 start_containerd() {
   start containerd -c "$node_folder/containerd.toml"
@@ -68,12 +77,17 @@ start_containerd() {
   [ -n "$(ctr -n k8s.io images list -q)" ] || ctr -n k8s.io images import "$folder/images.tar"
 }
 
-# shellcheck disable=SC2034 # worker.sh reads the process IDs
 start_kubelet() {
   start kubelet --config="$node_folder/kubelet.yaml" --kubeconfig="$folder/$node.conf" --hostname-override="$node" \
-    --node-ip="$node_address"
+    --node-ip="$node_addresses"
   kubelet_pid=$!
   # The size of the connection tracking table would apply to the whole machine.
   start kube-proxy --proxy-mode=nftables --kubeconfig="$folder/admin.conf" --hostname-override="$node" --conntrack-max-per-core=0
   proxy_pid=$!
+}
+
+stop_kubelet() {
+  # kube-proxy may have exited, because its Node was deleted.
+  kill "$kubelet_pid" "$proxy_pid" || true
+  wait "$kubelet_pid" "$proxy_pid" || true
 }

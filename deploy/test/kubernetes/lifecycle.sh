@@ -6,7 +6,7 @@ folder=$1 binary=$2 cgroup=$3 events=("${@:4}")
 # The rotation comes last, when the servers still have a record of the deleted Node's agent.
 [ "$#" -gt 3 ] || events=(
   invalid_resources handover short_jobs init_containers_and_hooks container_restart slow_image_pull ephemeral_container
-  upgrade_on_a_full_node drain reboot node_deletion ca_rotation
+  broken_rollouts upgrade_on_a_full_node drain reboot node_deletion ca_rotation
 )
 cd "$(dirname "$0")/../../.."
 . deploy/test/kubernetes/common.sh
@@ -18,6 +18,7 @@ explain() {
   kubectl -n shop logs -l mode --all-containers --prefix --tail 5 --ignore-errors
 }
 trap '[ $? = 0 ] || explain' EXIT
+has_kubelet_ca=true
 . deploy/test/kubernetes/node.sh
 
 boot_worker() {
@@ -47,8 +48,10 @@ mkfifo "$folder/worker/control"
 boot_worker
 answers kubectl wait --for=condition=Ready node/worker --timeout=1s
 
-helm install ca deploy/chart --namespace mintmark --create-namespace --timeout 10m \
-  --set trustDomain=example.org,image=localhost/mintmark:test >/dev/null
+kubectl create namespace mintmark
+kubectl -n mintmark create configmap kubelets --from-file="$folder/kubelet-ca.crt"
+helm install ca deploy/chart --namespace mintmark --timeout 10m \
+  --set trustDomain=example.org,image=localhost/mintmark:test,kubeletCaConfigMap=kubelets,kubeletCaKey=kubelet-ca.crt >/dev/null
 
 requests=$folder/requests
 install -m 666 /dev/null "$requests"

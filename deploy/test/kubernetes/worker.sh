@@ -5,7 +5,7 @@
 # and /run are lost, and /var/lib remains for the next boot.
 set -euo pipefail
 folder=$1 cgroup=$2
-node=worker node_address=10.99.0.2 node_folder=$folder/worker pod_network=10.99.2.0/24
+node=worker node_addresses=10.99.0.2 api_address=10.99.0.1 node_folder=$folder/worker pod_network=10.99.2.0/24
 mount -t tmpfs tmpfs /run
 for directory in lib log; do
   mkdir -p "$node_folder/$directory"
@@ -15,8 +15,6 @@ done
 start_containerd
 start_kubelet
 while [ "$(<"$node_folder/control")" = restart ]; do
-  # kube-proxy may have exited, because its Node was deleted.
-  kill "$kubelet_pid" "$proxy_pid" || true
-  wait "$kubelet_pid" "$proxy_pid" || true
+  stop_kubelet
   start_kubelet
 done

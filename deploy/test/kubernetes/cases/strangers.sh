@@ -28,6 +28,5 @@ END
 }
 stays_out default client default
 # Not even beside the servers.
-agent=$(kubectl -n mintmark get pods -l app.kubernetes.io/component=agent -o 'jsonpath={.items[0].metadata.name}')
-stays_out mintmark "$agent" ca-agent
+stays_out mintmark "$(agent_pod metadata.name)" ca-agent
 vote 3

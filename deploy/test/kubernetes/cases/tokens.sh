@@ -21,13 +21,12 @@ END
   runs_until agent "$state" "$reason"
 }
 bundle() { kubectl -n mintmark get configmap ca-bundle -o jsonpath='{.data.bundle\.pem}'; }
-agent() { kubectl -n mintmark get pods -l app.kubernetes.io/component=agent -o "jsonpath={.items[0].metadata.$1}"; }
 
 token=$(kubectl -n default create token default --audience spire-server --bound-object-kind Pod --bound-object-name client)
 refused 'default:default is not allowed' "$token"
 
-token=$(cat "/var/lib/kubelet/pods/$(agent uid)/volumes/kubernetes.io~projected/token/spire-agent")
-kubectl -n mintmark delete pod "$(agent name)"
+token=$(cat "/var/lib/kubelet/pods/$(agent_pod metadata.uid)/volumes/kubernetes.io~projected/token/spire-agent")
+kubectl -n mintmark delete pod "$(agent_pod metadata.name)"
 # Kubernetes itself accepts it for ten seconds more.
 sleep 11
 refused 'the token was rejected' "$token"

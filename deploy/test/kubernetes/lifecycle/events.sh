@@ -122,6 +122,29 @@ ephemeral_container() {
   kubectl exec "$pod" -c export -- mintmark x509 fetch -o name
 }
 
+# Upgrades with a wrong value. Only one agent may be replaced, and its log must match the second argument.
+rollout_stops() {
+  local before after broken
+  agents() { kubectl -n mintmark get pods -l app.kubernetes.io/component=agent -o name; }
+  reports_cause() { broken=$(agents | grep -vxF "$before") && kubectl -n mintmark logs "$broken" | grep -i "$1"; }
+  before=$(agents)
+  helm -n mintmark upgrade ca deploy/chart --reuse-values --set "$1" >/dev/null
+  answers reports_cause "$2"
+  # Four periods of the readiness probe.
+  fails_with 'timed out' kubectl -n mintmark wait "$broken" --for=condition=Ready --timeout=20s
+  after=$(agents)
+  [ "$(grep -cxF "$before" <<<"$after")" = 1 ]
+  traffic_flows
+  helm -n mintmark rollback ca
+  kubectl -n mintmark rollout status daemonset/ca-agent --timeout=3m
+}
+
+broken_rollouts() {
+  rollout_stops kubeletCaConfigMap= kubelet_ca
+  rollout_stops kubeletDir=/var/lib/elsewhere kubelet_dir
+  run_job repaired
+}
+
 upgrade_on_a_full_node() {
   trap 'kubectl delete pod running pending --ignore-not-found' EXIT
   # The agent must be able to preempt these pods, although their volumes cannot be unmounted while it is missing.
