@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 import urllib.parse
+from collections.abc import Callable
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 INDEX = "docs/README.md"
@@ -30,7 +31,7 @@ CODE = re.compile(r"(^(?:```.*?^```|    [^\n]*)$|`[^`\n]+`)", flags=re.M | re.S)
 LINK = re.compile(r"(!?)\[((?:[^\[\]]|\[[^\[\]]*\])*)\]\(([^()\s]+)\)")
 
 
-def pages():
+def pages() -> dict[str, list[tuple[str, str]]]:
     """All pages with their titles, in the parts and the order of the index."""
     part_of = {"README.md": "", INDEX: ""}
     for section in (ROOT / INDEX).read_text().split("\n## ")[1:]:
@@ -41,17 +42,17 @@ def pages():
         # A page that the index omits joins the overview of its directory.
         folder = os.path.dirname(path)
         part_of.setdefault(path, part_of.get(f"{folder}/README.md") or "Reference")
-    parts = {}
+    parts: dict[str, list[tuple[str, str]]] = {}
     for path, part in part_of.items():
-        title = re.search(r"^# (.*)", (ROOT / path).read_text(), flags=re.M)[1]
+        title = re.findall(r"^# (.*)", (ROOT / path).read_text(), flags=re.M)[0]
         parts.setdefault(part, []).append((title, path))
     return parts
 
 
-def rewritten(text, page, inside, repository):
+def rewritten(text: str, page: pathlib.PurePath, inside: set[str], repository: str) -> str:
     """Rewrites links that leave the book to point to the repository, and inserts the repository's URL into commands."""
 
-    def change(found):
+    def change(found: re.Match[str]) -> str:
         image, label, target = found.groups()
         label = LINK.sub(change, label)
         address, _, anchor = target.partition("#")
@@ -74,7 +75,7 @@ def rewritten(text, page, inside, repository):
     return "".join(part if index % 2 else LINK.sub(change, part) for index, part in enumerate(parts))
 
 
-def write(book, repository=""):
+def write(book: str, repository: str = "") -> None:
     parts = pages()
     inside = {path for found in parts.values() for _, path in found}
     lines = ["# Summary\n"]
@@ -92,19 +93,20 @@ def write(book, repository=""):
 class Page(html.parser.HTMLParser):
     """The links and anchors of a page."""
 
-    def __init__(self, text):
+    def __init__(self, text: str) -> None:
         super().__init__()
-        self.links, self.places = [], {""}
+        self.links: list[str] = []
+        self.places: set[str | None] = {""}
         self.feed(text)
 
-    def handle_starttag(self, tag, attributes):
-        values = dict(attributes)
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        values = dict(attrs)
         self.places.add(values.get("id"))
-        self.links += [values[name] for name in ("href", "src") if values.get(name)]
+        self.links += [link for name in ("href", "src") if (link := values.get(name))]
 
 
-def check(site):
-    site = pathlib.Path(site).resolve()
+def check(directory: str) -> None:
+    site = pathlib.Path(directory).resolve()
     found = {path: Page(path.read_text()) for path in site.rglob("*.html")}
     broken = []
     for path, page in found.items():
@@ -121,4 +123,5 @@ def check(site):
 
 
 if __name__ == "__main__":
-    {"write": write, "check": check}[sys.argv[1]](*sys.argv[2:])
+    commands: dict[str, Callable[..., None]] = {"write": write, "check": check}
+    commands[sys.argv[1]](*sys.argv[2:])

@@ -25,7 +25,7 @@ STATE = ["etc/mintmark", "run/mintmark", "var/lib/mintmark"]
 IMAGE = "application/vnd.oci.image"
 
 
-def add(archive, path, content=None, mode=0o755, owner=0):
+def add(archive: tarfile.TarFile, path: str, content: bytes | None = None, mode: int = 0o755, owner: int = 0) -> None:
     """Adds a file, or a directory if there is no content."""
     entry = tarfile.TarInfo(path)
     entry.type = tarfile.DIRTYPE if content is None else tarfile.REGTYPE
@@ -34,7 +34,7 @@ def add(archive, path, content=None, mode=0o755, owner=0):
     archive.addfile(entry, io.BytesIO(content or b""))
 
 
-def layer(program, roots):
+def layer(program: pathlib.Path, roots: bytes) -> bytes:
     files = io.BytesIO()
     with tarfile.open(fileobj=files, mode="w", format=tarfile.USTAR_FORMAT) as archive:
         folders = {str(parent) for path in [*STATE, "usr/bin/_", "etc/ssl/certs/_"] for parent in pathlib.PurePath(path).parents}
@@ -46,11 +46,11 @@ def layer(program, roots):
     return files.getvalue()
 
 
-def write(archive_path, name, roots, programs):
+def write(archive_path: str, name: str, roots: bytes, programs: list[tuple[str, pathlib.Path]]) -> None:
     with tarfile.open(archive_path, "w", format=tarfile.USTAR_FORMAT) as archive:
         add(archive, "oci-layout", b'{"imageLayoutVersion":"1.0.0"}', mode=0o644)
 
-        def blob(kind, content):
+        def blob(kind: str, content: object) -> dict[str, object]:
             """Stores a blob under its digest, and returns its descriptor."""
             if not isinstance(content, bytes):
                 content = json.dumps(content, separators=(",", ":")).encode()
@@ -58,7 +58,7 @@ def write(archive_path, name, roots, programs):
             add(archive, f"blobs/sha256/{digest}", content, mode=0o644)
             return {"mediaType": f"{IMAGE}.{kind}", "digest": f"sha256:{digest}", "size": len(content)}
 
-        def image(architecture, program):
+        def image(architecture: str, program: pathlib.Path) -> dict[str, object]:
             files = layer(program, roots)
             config = {
                 "created": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(EPOCH)),
@@ -82,7 +82,7 @@ def write(archive_path, name, roots, programs):
         add(archive, "index.json", json.dumps(top).encode(), mode=0o644)
 
 
-def main():
+def main() -> None:
     archive, name, roots, *programs = sys.argv[1:]
     paths = [(architecture, pathlib.Path(path)) for architecture, path in (one.split("=", 1) for one in programs)]
     write(archive, name, pathlib.Path(roots).read_bytes(), paths)

@@ -40,7 +40,8 @@ class Resuming(unittest.TestCase):
         for directory in (".ci", "target"):
             (self.root / directory).mkdir()
         shutil.copy(ROOT / ".ci/full", self.root / ".ci")
-        (self.root / ".ci/macos-check").symlink_to(shutil.which("true"))
+        for script in ("lint-scripts", "macos-check"):
+            (self.root / ".ci" / script).symlink_to(shutil.which("true"))
         (self.root / ".ci/tools").write_text(TOOLS)
         (self.root / ".gitignore").write_text("target")
         (self.root / "lib.rs").write_text("sample_or_exhaustive(")

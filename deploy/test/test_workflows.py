@@ -40,10 +40,6 @@ class Workflows(unittest.TestCase):
             self.assertRegex(command, r"^\.ci/[\w-]+( [\w/-]+| \$\{\{ matrix\.\w+ \}\})*$")
             self.assertTrue(os.access(ROOT / command.split()[0], os.X_OK), command)
 
-    def test_shellcheck_accepts_the_scripts(self):
-        scripts = {name for file in WORKFLOWS for job in jobs(file).values() for name in programs(job) if name.startswith(".ci/")}
-        run(installed("shellcheck", "shellcheck"), "--external-sources", ".ci/full", *scripts, cwd=ROOT)
-
     def test_no_job_with_a_secret_or_write_access_runs_third_party_code(self):
         # Any step can tamper with the later ones, so a job is the smallest boundary.
         privileged = {(file.name, name): job for file in WORKFLOWS for name, job in jobs(file).items() if is_privileged(job)}
