@@ -39,6 +39,7 @@ jobs:
         # Groups with the same builds share a cache, because a repository has only 10 GB of it.
         include:
           - {group: source, builds: debug}
+          - {group: platforms, builds: debug}
           - {group: cluster, builds: release}
           - {group: integrations, builds: release}
           - {group: hosts, builds: release}
