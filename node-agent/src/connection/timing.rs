@@ -37,8 +37,9 @@ pub const BUSY_PERIOD: Duration = Duration::from_secs(9);
 /// How long an agent opens no connection after a server has shed one.
 pub const SHED_PAUSE: Backoff = Backoff::new(BUSY_STEP, BUSY_PERIOD);
 
-/// How long after the loss of a fresh stream a call waits for the next one, although every address has failed.
-pub const RECONNECTION_WAIT: Duration = Duration::from_secs(5);
+/// How long after the loss of a fresh stream a call waits for the next one, although every address has failed. It
+/// covers a restart or an election of 5 s, and the backoff that may just have begun at its end.
+pub const RECONNECTION_WAIT: Duration = Duration::from_secs(5).saturating_add(RETRY_MAX);
 /// How long a call waits for a server without heartbeats before it also tries another. A commit across regions takes up
 /// to 1.5 s.
 pub const CALL_PATIENCE: Duration = Duration::from_secs(4);

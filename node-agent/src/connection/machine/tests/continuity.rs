@@ -231,8 +231,8 @@ fn a_call_is_not_repeated_at_the_only_server_if_that_is_stale() {
     let failed = Event::RequestFailed(CallId(1), STREAM, Failure::Unavailable);
     assert_eq!(step(machine, 3, failed), []);
     assert_eq!(step(machine, 6, Event::Timer), []);
-    assert_eq!(machine.wake_at(), Some(Time::from_secs(7)));
-    assert_eq!(step(machine, 7, Event::Timer), [Action::GiveUp(CallId(1))]);
+    assert_eq!(machine.wake_at(), Some(Time::from_secs(10)));
+    assert_eq!(step(machine, 10, Event::Timer), [Action::GiveUp(CallId(1))]);
 }
 
 #[test]
