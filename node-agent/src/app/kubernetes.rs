@@ -28,6 +28,7 @@ pub(super) fn start_pod_tasks(
     let csi = config.csi.clone();
     let is_registered = context.csi_registered.subscribe();
     let readiness = readiness.clone();
+    let mut supervisor = tasks.supervisor("pod list");
     let pods = async move {
         attestors.wait_for_pod_list().await;
         // The chart enables the driver by default, also in clusters that only use the shared socket.
@@ -45,7 +46,13 @@ pub(super) fn start_pod_tasks(
                 complete_when(condition, is_registered).await;
             }
         };
-        tokio::join!(registering, attestors.follow_pod_list());
+        let following = async {
+            while supervisor
+                .should_restart(Box::pin(attestors.follow_pod_list()))
+                .await
+            {}
+        };
+        tokio::join!(registering, following);
     };
     spawn_until_stopped(tasks, "pods", async {
         tokio::join!(first_connection, pods);
