@@ -135,8 +135,33 @@ impl Pod {
 
     /// Returns true if the spec is known not to have changed, so that every container was started from it.
     pub(crate) fn has_original_spec(&self) -> bool {
-        let is_deleted = self.metadata.deletion_timestamp.is_some();
-        self.metadata.generation == if is_deleted { 2 } else { 1 }
+        self.metadata.generation == self.original_generation()
+    }
+
+    /// A deletion also raises the generation.
+    fn original_generation(&self) -> i64 {
+        if self.metadata.deletion_timestamp.is_some() {
+            2
+        } else {
+            1
+        }
+    }
+
+    /// Keeps the spec as evidence after a resize or `kubectl debug`, if the pod names and runs the same images as before.
+    pub fn ignore_unrelated_edits(&mut self, earlier: &Self) {
+        if earlier.has_original_spec() && self.images().eq(earlier.images()) {
+            self.metadata.generation = self.original_generation();
+        }
+    }
+
+    fn images(&self) -> impl Iterator<Item = &String> {
+        let named = self
+            .spec
+            .containers
+            .iter()
+            .chain(&self.spec.init_containers);
+        let running = self.status.containers().map(|one| &one.image_id);
+        named.map(|one| &one.image).chain(running)
     }
 
     pub fn has_terminated(&self) -> bool {

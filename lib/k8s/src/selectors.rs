@@ -91,23 +91,23 @@ impl Pod {
     }
 
     /// Returns the pod-level selectors of a pod whose containers may not have started. Images come from the spec, except
-    /// that a container that may have started from another image contributes none.
+    /// that a container that may have started from another image contributes the one in its status.
     pub fn spec_selectors(&self) -> SelectorValues {
-        let regular = self.without_replaced_images(&self.spec.containers);
-        let init = self.without_replaced_images(&self.spec.init_containers);
+        let regular = self.with_running_images(&self.spec.containers);
+        let init = self.with_running_images(&self.spec.init_containers);
         self.selectors_with(&regular, &init, None)
     }
 
-    fn without_replaced_images(&self, containers: &[Container]) -> Vec<Container> {
+    fn with_running_images(&self, containers: &[Container]) -> Vec<Container> {
         let mut checked = containers.to_vec();
         for Container { name, image, .. } in &mut checked {
-            let reports_other_image = self.status.containers().any(|status| {
+            let other = self.status.containers().find(|status| {
                 status.name == *name
                     && !status.container_id.is_empty()
                     && !status.reports_image(image)
             });
-            if reports_other_image && !self.has_original_spec() {
-                image.clear();
+            if let Some(status) = other.filter(|_| !self.has_original_spec()) {
+                image.clone_from(&status.image);
             }
         }
         checked
@@ -224,6 +224,37 @@ mod tests {
                 let matches = found.contains(&("pod-image", "web:1".to_owned()));
                 assert_eq!(matches, expected, "{:?}", pod.metadata);
             }
+        }
+    }
+
+    #[test]
+    fn only_an_edit_of_an_image_ends_the_match_of_the_original_tag() {
+        let pod = |generation: u32, image: &str, digest: &str| -> Pod {
+            let status = json!({"name": "web", "image": "web:rc", "imageID": digest, "containerID": "containerd://a"});
+            serde_json::from_value(json!({
+                "metadata": {"generation": generation},
+                "spec": {"containers": [{"name": "web", "image": image}]},
+                "status": {"containerStatuses": [status]},
+            }))
+            .unwrap()
+        };
+        for (first_seen, image, digest, expected) in [
+            (1, "web:1", "sha256:00", true),
+            (2, "web:1", "sha256:00", false),
+            (1, "web:2", "sha256:00", false),
+            (1, "web:1", "sha256:11", false),
+        ] {
+            let mut edited = pod(3, image, digest);
+            assert!(
+                edited
+                    .spec_selectors()
+                    .contains(&("pod-image", "web:rc".to_owned()))
+            );
+            edited.ignore_unrelated_edits(&pod(first_seen, "web:1", "sha256:00"));
+            let matches = edited
+                .selectors(None)
+                .contains(&("pod-image", image.to_owned()));
+            assert_eq!(matches, expected, "{first_seen} {image} {digest}");
         }
     }
 

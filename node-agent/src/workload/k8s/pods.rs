@@ -103,6 +103,16 @@ impl Pods {
         }
         let mut removed = Vec::new();
         if let Some(previous) = previous {
+            for pod in list
+                .items
+                .iter_mut()
+                .filter(|pod| pod.metadata.generation > 1)
+            {
+                let uid = &pod.metadata.uid;
+                if let Some(earlier) = previous.listed.iter().find(|one| one.metadata.uid == *uid) {
+                    pod.ignore_unrelated_edits(earlier);
+                }
+            }
             let uids: BTreeSet<&str> = list
                 .items
                 .iter()
