@@ -26,7 +26,7 @@ _mintmark_needs_restart: >-
 # The configuration: the same defaults as `mintmark init` and `mintmark agent init`, overridden by the user's keys.
 _mintmark_ipv6: "{{ ':' in mintmark_server_address }}"
 _mintmark_advertised: "{{ '[' ~ mintmark_server_address ~ ']' if _mintmark_ipv6 else mintmark_server_address }}"
-_mintmark_wildcard: "{{ '[::]' if _mintmark_ipv6 else '0.0.0.0' }}"
+_mintmark_wildcard: "{{ '[::]' if _mintmark_ipv6 or _mintmark_host.ipv6_only else '0.0.0.0' }}"
 _mintmark_server_defaults:
   trust_domain: "{{ mintmark_trust_domain }}"
   name: "{{ inventory_hostname }}"
