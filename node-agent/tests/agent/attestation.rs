@@ -277,10 +277,7 @@ async fn a_program_that_was_upgraded_since_it_was_started_keeps_its_path() {
     let mut sleep = child::idle();
     let program = dir.path().canonicalize().unwrap().join("app");
     copy_program(sleep.id(), &program);
-    let mut process = std::process::Command::new(&program)
-        .arg("600")
-        .spawn()
-        .unwrap();
+    let mut process = child::idle_as(&program);
     std::fs::write(dir.path().join("new"), "another version").unwrap();
     std::fs::rename(dir.path().join("new"), &program).unwrap();
     let found = attestor(UnixOptions::default())
@@ -288,10 +285,7 @@ async fn a_program_that_was_upgraded_since_it_was_started_keeps_its_path() {
         .await;
     let other_name = program.with_file_name("linked (deleted)");
     copy_program(sleep.id(), &other_name);
-    let mut named_so = std::process::Command::new(&other_name)
-        .arg("600")
-        .spawn()
-        .unwrap();
+    let mut named_so = child::idle_as(&other_name);
     let told = attestor(UnixOptions::default())
         .attest(named_so.id(), AttestationSlot::default())
         .await;

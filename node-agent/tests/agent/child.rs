@@ -73,11 +73,22 @@ pub async fn say(mut command: Command) -> Vec<String> {
 
 /// A process that does nothing until it is killed.
 pub fn idle() -> Child {
-    Command::new("sleep")
+    idle_as(Path::new("sleep"))
+}
+
+/// Like [`idle`], with a copy of `sleep`.
+pub fn idle_as(program: &Path) -> Child {
+    let child = Command::new(program)
         .arg("600")
         .stdin(Stdio::null())
         .spawn()
-        .unwrap()
+        .unwrap();
+    // `spawn` can return before the kernel has replaced the child's executable.
+    let executable = |pid: u32| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
+    while executable(child.id()) == executable(std::process::id()) {
+        std::thread::yield_now();
+    }
+    child
 }
 
 /// Performs the action named in the environment.
