@@ -427,7 +427,11 @@ async fn a_channel_accepts_an_ipv6_literal_and_applies_a_path_prefix_once() {
     let origin = server
         .serve(Router::new().nest_service("/a/b", app()))
         .await;
-    let url = origin.replace("127.0.0.1", "[::ffff:127.0.0.1]") + "/a/b";
+    let literal = origin.replace("127.0.0.1", "[::ffff:127.0.0.1]");
+    client.tls.channel(&literal).unwrap();
+    // A kernel without IPv6 cannot connect to the literal.
+    let has_ipv6 = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::STREAM, None).is_ok();
+    let url = if has_ipv6 { literal } else { origin } + "/a/b";
     let channel = client.tls.channel(&format!("{url}/")).unwrap();
     for mut grpc in [
         HealthClient::new(channel.clone()),
